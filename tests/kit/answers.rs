@@ -136,7 +136,10 @@ impl History {
         let reader = self.user();
         self.interrupted.push((format!("r{room}"), reader));
         self.sent[room].push((from, id.clone()));
-        let between = self.message(room, self.user());
+        // Sending a message marks the room as read.
+        let sender = self.user();
+        self.interrupted.push((format!("r{room}"), sender));
+        let between = self.message(room, sender);
         let sent = self.sent[room].iter().rev();
         self.during_streams.extend(sent.take(2).cloned());
         vec![

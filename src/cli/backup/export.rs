@@ -96,6 +96,8 @@ struct Room {
     members: Vec<(UserId, MembershipRecord)>,
     /// The timestamp of the last message written, or `None` before the room's first line.
     last_ts: Option<u64>,
+    /// The number of the last message written that has one. Silent messages do not.
+    written: Number,
 }
 
 struct Output<W> {
@@ -119,6 +121,7 @@ impl<W: Write> Output<W> {
             data: Data::default(),
             members: Vec::new(),
             last_ts: None,
+            written: 0,
         });
         let mut lines = Vec::new();
         if saved.messages.is_empty() {
@@ -128,8 +131,15 @@ impl<W: Write> Output<W> {
         }
         for message in &saved.messages {
             // The messages that belong only in the archive predate all read positions.
-            let number = if saved.is_archived { 0 } else { message.number };
+            let number = if saved.is_archived {
+                0
+            } else if message.number == 0 {
+                room.written + 1
+            } else {
+                message.number
+            };
             room.lines_before(number, &mut lines);
+            room.written = room.written.max(message.number);
             lines.push(message_line(room.stream.as_str(), message));
             room.last_ts = Some(message.message.ts_ms);
         }

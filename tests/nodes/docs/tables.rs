@@ -13,13 +13,15 @@ use ringpost_testkit::node::built_binary;
 
 use super::markdown::{documents, read};
 
-const COMMANDS: [&str; 22] = [
+const COMMANDS: [&str; 24] = [
     "serve",
     "proxy",
     "dev",
     "demo",
     "backup",
     "restore",
+    "import",
+    "export",
     "locate",
     "status",
     "bootstrap",

@@ -271,7 +271,7 @@ fn a_backup_includes_passive_rooms_and_archived_history_and_activates_nothing() 
     wait_until(3 * TIMEOUT, "the plain rooms have left memory", || {
         get(node, "users/dee")["inbox"]["waiting"] == 1
             && total(&old, "ringpost_conversations_active") == 0
-            && get(node, "rooms/promoted/messages?since=0:0")["messages"] == json!([])
+            && total(&old, "ringpost_streams_owned") == 1
     });
     call(node, "PUT", "rooms/promoted/members/bob", &Value::Null);
     say(node, "promoted", "bot", &["d"]);
@@ -429,6 +429,7 @@ fn an_import_and_a_restore_may_be_much_larger_than_memory() {
         let room = format!("t{n:04}");
         lines.push(json!({"type": "room", "room": room, "data": {"title": title}}));
         lines.push(member_line(&room, &format!("u{}", n % 50)));
+        lines.last_mut().expect("a line")["added_ts"] = LONG_AGO.into();
         for id in ["a", "b"] {
             lines.push(message_line(&room, "ann", id, LONG_AGO + n));
             lines.last_mut().expect("a line")["body"] = title.as_str().into();
@@ -477,9 +478,10 @@ fn an_import_keeps_ids_times_order_and_read_positions_and_can_be_repeated() {
         member_line("t2", "ann"),
     ]);
     for _ in 0..2 {
+        let activations = total(&cluster, "ringpost_activations_total");
         let imported = import(&cluster, &lines).succeeded();
         assert!(imported.stderr.contains("100% imported"), "{imported:?}");
-        wait_passive(&cluster);
+        assert_eq!(total(&cluster, "ringpost_activations_total"), activations);
         wait_archived(&cluster);
         wait_until(scaled(TIMEOUT), "all replicas have an empty feed", || {
             total(&cluster, "ringpost_feed_bytes") == 0
@@ -613,7 +615,7 @@ fn a_replacement_overwrites_unused_rooms_and_undoes_no_removal() {
     for _ in 0..2 {
         let replaced = import_with(&cluster, &second, &["--replace"]);
         assert_ignored(&replaced, &[1, 2, 3], "erased or removed");
-        assert_eq!(list(node, "ann"), json!([["a", 1, null, "rw", null, "m1"]]));
+        assert_eq!(list(node, "ann"), json!([["a", 1, 0, "rw", {}, "m1"]]));
         assert_eq!(
             (list(node, "cy"), members(node, "a")),
             (json!([]), json!([["ann"]]))
@@ -685,7 +687,7 @@ fn a_room_is_unreachable_until_its_import_is_resumed_after_a_crash() {
     import(&cluster, &json_lines(&lines)).succeeded();
     assert_eq!(
         list(node, "ann"),
-        json!([["big", 500, 1, "rw", null, "m1199"]])
+        json!([["big", 500, 1, "rw", {}, "m1199"]])
     );
     let expected: Value = lines[1..].iter().map(|line| line["id"].clone()).collect();
     assert_eq!(ids(node, "rooms/big"), expected);

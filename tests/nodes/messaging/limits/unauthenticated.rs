@@ -11,7 +11,7 @@ use super::{LIMIT_LOOPBACK, OTHER_ADDRESS, closes_within, connect_from, request_
 
 fn post(path: &str, body: &str) -> String {
     let length = body.len();
-    format!("POST {path} HTTP/1.1\r\nHost: a\r\nContent-Length: {length}\r\n\r\n{body}")
+    format!("POST {path} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {length}\r\n\r\n{body}")
 }
 
 fn emulate(node: &Node, request: &Value) -> u16 {
@@ -78,7 +78,7 @@ fn only_requests_without_a_session_count_as_handshakes() {
     assert_eq!(status(&command), 204);
     let large = format!("{command}{}", " ".repeat(5000));
     let chunked = format!(
-        "POST /emulation HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n{:x}\r\n{command}\r\n0\r\n\r\n",
+        "POST /emulation HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n{:x}\r\n{command}\r\n0\r\n\r\n",
         command.to_string().len()
     );
     for request in [post("/emulation", &large), chunked] {
@@ -164,8 +164,9 @@ fn unauthenticated_connections_cannot_lock_backends_out_of_the_admin_port() {
     let cluster = with_api_key();
     let connect = || TcpStream::connect(cluster.nodes[0].admin).unwrap();
     let get = |stream: &mut TcpStream| {
-        let request =
-            format!("GET /v1/cluster HTTP/1.1\r\nHost: a\r\nAuthorization: Bearer {KEY}\r\n\r\n");
+        let request = format!(
+            "GET /v1/cluster HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {KEY}\r\n\r\n"
+        );
         stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         stream.write_all(request.as_bytes()).unwrap();
         http::read_response(stream).unwrap().0.status

@@ -94,9 +94,10 @@ async function chat(protocol) {
   client.on("subscribed", (it) => it.channel[0] === "#" || subscribed.set(short(it.channel), it));
   client.on("unsubscribed", ({ channel }) => received.push(`- ${short(channel)}`));
   client.on("publication", (it) => received.push(`${short(it.channel)} ${describe(it)}`));
-  client.on("message", ({ data }) =>
-    events.push(`${decode(data).type} ${short(decode(data).user)}`),
-  );
+  client.on("message", ({ data }) => {
+    const event = decode(data);
+    for (const { user } of event.reads ?? [event]) events.push(`${event.type} ${short(user)}`);
+  });
   client.connect();
   await until(() => subscribed.size >= 4);
   print(

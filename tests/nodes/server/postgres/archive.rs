@@ -389,10 +389,10 @@ fn archiving_a_message_reads_no_tombstones_of_other_users() {
     sql.run("ANALYZE ringpost_removals");
     sql.run("BEGIN; SET LOCAL enable_seqscan = off");
     sql.run(
-        "SELECT ringpost_write_messages(json_agg(again), 1) FROM (
-            SELECT stream, sender, id, body, 0 AS ts_ms, epoch, \"offset\", version, revision, key,
-                number, is_from_backend
-            FROM ringpost_messages) again",
+        "SELECT ringpost_write_messages(array_agg(ROW(
+            stream, sender, id, body, state, 0, epoch, \"offset\", version, revision, meta, number,
+            is_caught_up, is_from_backend, key, reactions, reactors)::ringpost_message_write), 1)
+         FROM ringpost_messages",
     );
     let reads = sql.run(
         "SELECT idx_scan > 0, idx_tup_fetch + seq_tup_read FROM pg_stat_xact_user_tables
