@@ -41,7 +41,8 @@ const COMMANDS: [&str; 24] = [
 ];
 
 /// Flags of other tools that appear in the docs.
-const THIRD_PARTY_FLAGS: [&str; 28] = [
+const THIRD_PARTY_FLAGS: [&str; 29] = [
+    "--format",
     "--data-only",
     "--preload",
     "--find-links",

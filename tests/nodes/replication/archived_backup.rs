@@ -283,7 +283,8 @@ fn a_backup_includes_passive_rooms_and_archived_history_and_activates_nothing() 
     let small = old.directory.join("small");
     let args = ["backup", "--without-archive", "--to", text(&small)];
     let saved = ringpost(node, &args).succeeded();
-    assert!(saved.stdout.contains(": 2 messages, 0 tomb"), "{saved:?}");
+    assert!(saved.stdout.contains(": 2 messages, "), "{saved:?}");
+    assert!(!saved.stdout.contains("tombstone"), "{saved:?}");
     assert_eq!(total(&old, "ringpost_activations_total"), activations);
     restore(&old, &file).failed_with("the cluster is not empty");
 

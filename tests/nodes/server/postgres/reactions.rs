@@ -149,8 +149,9 @@ fn erasing_a_user_removes_their_reactions_from_a_partitioned_table() {
     );
     // Save the rows that a lagging node would write later.
     sql.run(
-        "CREATE TABLE late AS SELECT stream, sender, id, body, 0 AS ts_ms, epoch, \"offset\", version, revision, key,
-            number, is_from_backend, reactions, reactors::text
+        "CREATE TABLE late AS SELECT ROW(
+            stream, sender, id, body, state, 0, epoch, \"offset\", version, revision, meta, number,
+            is_caught_up, is_from_backend, key, reactions, reactors)::ringpost_message_write AS message
          FROM ringpost_messages WHERE stream = 'room:r'",
     );
     cluster.nodes[0].call_admin("DELETE", "/v1/users/bob", "");
@@ -164,7 +165,7 @@ fn erasing_a_user_removes_their_reactions_from_a_partitioned_table() {
         &["t"],
     );
     sql.wait_for(ALL, &[REMAINING]);
-    sql.run("SELECT ringpost_write_messages(json_agg(late), 1) FROM late");
+    sql.run("SELECT ringpost_write_messages(array_agg(message), 1) FROM late");
     assert_eq!(sql.run(ALL), [REMAINING]);
 
     // The erasure only covers earlier reactions.
