@@ -193,7 +193,8 @@ impl World {
     /// Calls into a node's state machine and executes its outputs.
     fn call<T>(&mut self, number: usize, act: impl FnOnce(&mut Bootstrap, &Environment) -> T) -> T {
         let others = (0..self.nodes.len()).filter(|to| *to != number && self.reaches(number, *to));
-        let live: Vec<NodeId> = others.map(|other| self.nodes[other].id.clone()).collect();
+        let mut live: Vec<NodeId> = others.map(|other| self.nodes[other].id.clone()).collect();
+        live.sort();
         let unix_ms = self.unix_ms();
         let node = &mut self.nodes[number];
         let env = Environment {

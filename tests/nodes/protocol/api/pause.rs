@@ -1,7 +1,7 @@
 //! After a process pause, a node rejects the writes that queued up meanwhile instead of applying
 //! them late.
 
-use std::io::Write as _;
+use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::thread;
 use std::time::Duration;
@@ -49,8 +49,11 @@ fn writes_that_reach_a_paused_node_are_rejected_but_later_ones_succeed() {
     assert_eq!(send(node, &to_lobby("before")).0, 200);
     // This request starts before the pause, and is completed once the node accepts writes again.
     let slow = request("POST", "/v1/send", &to_lobby("slow").to_string());
-    let (start, rest) = slow.split_at(slow.len() - 1);
-    let mut slow = connect_and_write(node, start);
+    let (head, rest) = slow.split_once("\r\n\r\n").expect("a request");
+    let mut slow = connect_and_write(node, &format!("{head}\r\nExpect: 100-continue\r\n\r\n"));
+    let mut interim = [0; 25];
+    slow.read_exact(&mut interim).unwrap();
+    assert_eq!(&interim, b"HTTP/1.1 100 Continue\r\n\r\n");
     let mut kept_alive = connect_and_write(node, &request("GET", "/healthz", ""));
     assert_eq!(receive(&mut kept_alive).status, 200);
 
