@@ -80,6 +80,26 @@ export function createModel(host) {
     shared.outage = error;
   }
 
+  /** @param {import("./view.js").Frame} frame */
+  function apply(frame) {
+    const room = frame.stream ? roomOf(/** @type {any} */ (frame)) : frame.room;
+    const isForAll = room === undefined && (isLoss(frame) || frame.type === "presence_change");
+    if (!shared.isOnline || (room === undefined && !isForAll)) return;
+    list.onFrame(frame);
+    outbox.onFrame(frame);
+    // Reload when the user's own membership changes. The new membership's frames do not continue
+    // from the old one's, and it may hide earlier messages.
+    const isNew = frame.type === "member" && frame.user === host.user();
+    for (const chat of chats) {
+      if (!chat.isMember || !(isForAll || chat.room === room)) continue;
+      chat.typing.onFrame(frame);
+      for (const view of chat.views) {
+        if (isNew) view.start();
+        else view.onFrame(frame);
+      }
+    }
+  }
+
   return {
     list,
     outbox,
@@ -133,22 +153,10 @@ export function createModel(host) {
      * @param {import("./view.js").Frame} frame
      */
     onFrame(frame) {
-      const room = frame.stream ? roomOf(/** @type {any} */ (frame)) : frame.room;
-      const isForAll = room === undefined && (isLoss(frame) || frame.type === "presence_change");
-      if (!shared.isOnline || (room === undefined && !isForAll)) return;
-      list.onFrame(frame);
-      outbox.onFrame(frame);
-      // Reload when the user's own membership changes. The new membership's frames do not continue
-      // from the old one's, and it may hide earlier messages.
-      const isNew = frame.type === "member" && frame.user === host.user();
-      for (const chat of chats) {
-        if (!chat.isMember || !(isForAll || chat.room === room)) continue;
-        chat.typing.onFrame(frame);
-        for (const view of chat.views) {
-          if (isNew) view.start();
-          else view.onFrame(frame);
-        }
-      }
+      const { type, room, reads } = frame;
+      if (type !== "read") return apply(frame);
+      // The views handle one member's position at a time.
+      for (const read of reads) apply({ type, room, ...read });
     },
 
     /** Returns when `tick` must next be called. */
