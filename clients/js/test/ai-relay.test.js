@@ -355,14 +355,14 @@ describe("relay", { skip: withoutCluster }, () => {
     // The quota refills while `relay` retries, so record the node's rejection and replay it.
     let rejection;
     async function intercept({ json }, forward) {
-      if (!json[0].as_user) return forward();
+      if (!json?.[0].as_user) return forward();
       while (!rejection) {
         const receipts = await (await forward()).json();
-        if (receipts[0].status === "failed") rejection = receipts;
+        if (receipts[0].error?.code === "rate_limited") rejection = receipts;
       }
       return Response.json(rejection);
     }
-    const chat = await chatOn(limited, { intercept });
+    const chat = await chatOn(limited, { intercept, timeoutMs: 10_000 });
     const model = modelOf(HELLO);
     const bodies = [submit(prompt("u1")), regenerate(prompt("u1")), approve()];
     const responses = await Promise.all(bodies.map((body) => chat.post(body, model)));
