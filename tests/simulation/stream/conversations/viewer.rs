@@ -523,12 +523,10 @@ impl World {
         let message = &self.chat.rooms[room].messages[number];
         let is_erased = self.chat.rooms[room].is_erased(message, requested_at, loss);
         let started_at = message.sent.started_at;
-        // A message that was dropped while open is archived as `cancelled`, and a history page or
-        // a reaction loads it from the archive in that state.
-        let conversation = &self.chat.rooms[room];
-        let may_be_dropped = self.scenario.has_feed && message.is_open && conversation.may_drop;
+        // A message that was dropped while open is archived as `cancelled`, and a reaction loads it
+        // back from the archive in that state.
         let is_archived =
-            text.state == "cancelled" && (may_be_dropped || conversation.amended.contains(&number));
+            text.state == "cancelled" && self.chat.rooms[room].amended.contains(&number);
         let as_open = || Text {
             state: "open".to_owned(),
             ..text.clone()
