@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
+use ringpost_base::config::millis;
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_base::util::lock::locked;
@@ -61,6 +62,9 @@ const NAMES: usize = 10_000;
 /// Maximum time that writes wait for an activated room to reach its members' indexes. After that,
 /// the background repair continues, and late listeners catch up.
 const INDEX_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long after a passivation a room list checks that the database still has it. This covers the
+/// usual lag of a standby. It must end, because a sequence that the ring has lost too never returns.
+const UNINDEXED_CHECK: Duration = Duration::from_secs(30);
 /// Interval at which an activation checks whether it can proceed.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Number of feed events that a lookup searches while the database is down. The feed can be very
@@ -731,7 +735,15 @@ impl<'a> Reader<'a> {
 
     async fn list(&self, query: ListQuery) -> UserRooms {
         let inbox = StreamKey::from(&query.user);
-        let expected = self.expected(&inbox);
+        let uptime = self.shared.router().clock().since_start();
+        let since = millis(uptime.saturating_sub(UNINDEXED_CHECK));
+        let unindexed = self.shared.port.read_stream(&inbox, |_, view| {
+            Ok(view.replica.unindexed_sequences(since))
+        });
+        let Ok(mut expected) = unindexed else {
+            return UserRooms::without_archive(query);
+        };
+        expected.extend(self.expected(&inbox));
         let mut behind = locked(&self.shared.behind).clone();
         let list = async { Ok(self.shared.store.list(&expected, &query).await?) };
         let Ok(list) = self.with_limits(Some(&query.user), list).await else {

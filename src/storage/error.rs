@@ -7,7 +7,7 @@ use ringpost_protocol::wire::WireError;
 
 /// The version of the on-disk format defined in `proto/ringpost/disk/v1`. A node rejects a
 /// directory with any other version.
-pub(super) const FORMAT: u32 = 13;
+pub(super) const FORMAT: u32 = 14;
 
 /// The reason a node must not use a data directory.
 ///

@@ -239,7 +239,8 @@ impl Passivation {
             .committing
             .partition_point(|(offset, ..)| *offset <= tx.committed());
         for (offset, room, members) in self.committing.drain(..count) {
-            tx.emit(Event::Passivated(room, members, offset));
+            let sequence = tx.replica().sync_state().sequence;
+            tx.emit(Event::Passivated(room, members, offset, sequence));
         }
     }
 }

@@ -13,8 +13,8 @@ use ringpost_replication::Offset;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::model::{
-    IndexChange, Key, MembershipRecord, Operation, Permissions, Value, Version, Versioned, record,
-    size_of_member,
+    IndexChange, Key, MembershipRecord, Operation, Permissions, Sequence, Value, Version,
+    Versioned, record, size_of_member,
 };
 use crate::state::Replica;
 use crate::transaction::Event;
@@ -308,6 +308,8 @@ pub struct Unindex {
     /// The offset of the passivation. The entry stays if the room has been activated since.
     #[serde(deserialize_with = "safe_integer")]
     pub passivated_at: Offset,
+    /// A sequence of the room's partition that includes the room's list rows.
+    pub sequence: Sequence,
 }
 
 impl Rpc for Unindex {
@@ -337,8 +339,12 @@ impl Command for Unindex {
             if !tx.view().status.may_advance_horizon {
                 return Err(Outcome::Busy);
             }
-            let room = self.room;
-            tx.append(&Operation::Unindex { inbox, room });
+            let partition = tx.ctx.partition(&StreamKey::Room(self.room.clone()));
+            tx.append(&Operation::Unindex {
+                inbox,
+                room: self.room,
+                archived: (partition, self.sequence),
+            });
         }
         Ok(())
     }

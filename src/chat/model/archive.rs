@@ -1,6 +1,7 @@
 //! The values that tie a partition to the archive. See `docs/concepts/passivation.md`.
 
 use ringpost_base::id::{StreamKey, UserId};
+use ringpost_base::rpc::safe_integer;
 use ringpost_replication::{Millis, Offset};
 use serde::{Deserialize, Serialize};
 
@@ -16,8 +17,10 @@ use crate::model::version::Version;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Sequence {
     /// A fencing token, incremented by each sync. It is 0 before the first one.
+    #[serde(deserialize_with = "safe_integer")]
     pub generation: u64,
     /// The number of transactions in this generation.
+    #[serde(deserialize_with = "safe_integer")]
     pub writes: u64,
 }
 

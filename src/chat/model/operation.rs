@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use ringpost_base::id::RoomName;
 use ringpost_base::id::{StreamKey, UserId};
+use ringpost_cluster::ring::PartitionId;
 use ringpost_replication::{Millis, Offset};
 
 use crate::model::archive::{Activation, Sequence, Stub};
@@ -143,7 +144,12 @@ pub enum Operation {
     /// Replaces a room's stub with its state from the archive.
     Activate(Arc<Activation>),
     /// Deletes a passive room from a user's index without a tombstone, and advances the horizon.
-    Unindex { inbox: StreamKey, room: RoomName },
+    Unindex {
+        inbox: StreamKey,
+        room: RoomName,
+        /// The room's partition, and a sequence of it that includes the room's list rows.
+        archived: (PartitionId, Sequence),
+    },
 }
 
 /// See [`Operation::Reported`].

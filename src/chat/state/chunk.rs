@@ -1,10 +1,11 @@
 //! A replica's contents as plain data, for transfer to another node or to disk.
 
 use ringpost_base::id::StreamKey;
+use ringpost_cluster::ring::PartitionId;
 use ringpost_replication::{Millis, Offset};
 
 use crate::model::{Entry, MessageKey, Row, StreamHash, Timeline, Version};
-use crate::model::{Stub, SyncState};
+use crate::model::{Sequence, Stub, SyncState};
 use crate::state::feed::{FeedEntry, FeedOffsets};
 
 /// The state of a [`Stream`](crate::Stream) with some or all of its messages. See that type for the
@@ -71,6 +72,8 @@ pub struct SnapshotMeta {
     /// Sorted by hash.
     pub stubs: Vec<Stub>,
     pub sync: SyncState,
+    /// See [`State::unindexed_sequences`](super::State::unindexed_sequences). Oldest first.
+    pub unindexed: Vec<(PartitionId, Sequence)>,
 }
 
 /// A bounded part of a replica, for a backfill or a checkpoint.

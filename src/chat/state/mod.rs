@@ -21,10 +21,12 @@ pub(crate) mod streams;
 mod stubs;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
+mod unindexed;
 
 use std::sync::Arc;
 
 use ringpost_base::id::StreamKey;
+use ringpost_cluster::ring::PartitionId;
 use ringpost_replication::{
     Applied, ChunkSpace, History, Millis, Offset, StateMachine, TransferStart,
 };
@@ -37,12 +39,13 @@ pub use self::streams::Streams;
 pub use self::stubs::{STUB_BYTES, Stubs};
 use crate::model::limits::Author;
 use crate::model::message::stream_hash;
-use crate::model::{Activation, RoomHash, Stub, SyncState};
+use crate::model::{Activation, RoomHash, Sequence, Stub, SyncState};
 use crate::model::{
     Budget, ChangeStep, Consumer, Entry, Key, Message, MessageKey, MessageName, MessageRecord,
     Operation, Reactions, Reported, Row, Stream, Timeline, Version, Versioned,
 };
 use crate::state::snapshot::OutgoingSnapshot;
+use crate::state::unindexed::Unindexed;
 
 /// One node's replica of a partition. It dereferences to its [`State`].
 pub type Replica = ringpost_replication::Replica<State>;
@@ -56,6 +59,7 @@ pub struct State {
     feed: Feed,
     stubs: Stubs,
     sync: SyncState,
+    unindexed: Unindexed,
     expired: ExpiryState,
     /// The highest version of any message or row so far.
     clock: Version,
@@ -86,6 +90,13 @@ impl State {
 
     pub fn sync_state(&self) -> SyncState {
         self.sync
+    }
+
+    /// Returns sequences that the database must have reached, or it has outdated list rows for
+    /// rooms that have left this partition's indexes. Omits those that this replica received
+    /// before `since`.
+    pub fn unindexed_sequences(&self, since: Millis) -> Vec<(PartitionId, Sequence)> {
+        self.unindexed.since(since).collect()
     }
 
     pub fn timeline(&self) -> &Timeline {
@@ -212,6 +223,7 @@ impl State {
             feed: self.feed.offsets(),
             stubs: self.stubs.all().to_vec(),
             sync: self.sync,
+            unindexed: self.unindexed_sequences(0),
         };
         meta.streams.sort_unstable();
         meta.low_watermarks.sort_unstable();
@@ -473,6 +485,7 @@ impl StateMachine for State {
             feed: Feed::new(budget),
             stubs: Stubs::new(budget),
             sync: SyncState::default(),
+            unindexed: Unindexed::default(),
             expired: ExpiryState::default(),
             clock: Version::default(),
             timeline: Timeline::default(),
@@ -640,8 +653,13 @@ impl StateMachine for State {
                 self.set_horizon(at);
             }
             Operation::Activate(activation) => self.activate(now, at, activation),
-            Operation::Unindex { inbox, room } => {
+            Operation::Unindex {
+                inbox,
+                room,
+                archived,
+            } => {
                 self.rows.drop_index_entry(inbox, room);
+                self.unindexed.record(now, archived.0, archived.1);
                 self.set_horizon(at);
             }
             Operation::ExpireEpochs(_)
@@ -684,6 +702,7 @@ impl StateMachine for State {
             return;
         };
         self.sync = meta.sync;
+        self.unindexed = Unindexed::new(now, &meta.unindexed);
         self.stubs.replace(&meta.stubs);
         self.streams.retain(&meta.streams);
         self.streams.add_low_watermarks(&meta);
@@ -708,6 +727,7 @@ impl StateMachine for State {
             self.streams.add_low_watermarks(&meta);
             self.clock = meta.clock;
             self.sync = meta.sync;
+            self.unindexed = Unindexed::new(now, &meta.unindexed);
             for stub in meta.stubs.iter().copied() {
                 self.stubs.insert(stub);
             }

@@ -245,6 +245,7 @@ pub(super) fn checkpoint(state: &State, now: Millis, end: Offset, bytes_max: usi
             feed: FeedOffsets::default(),
             stubs: Vec::new(),
             sync: state.sync,
+            unindexed: state.unindexed_sequences(0),
         }),
         ..Chunk::default()
     };

@@ -7,7 +7,7 @@ use ringpost_base::rpc::Call;
 use ringpost_replication::Offset;
 
 use crate::model::{
-    Consumer, IndexChange, MessageKey, MessageName, Permissions, ReadMark, Version,
+    Consumer, IndexChange, MessageKey, MessageName, Permissions, ReadMark, Sequence, Version,
 };
 use crate::sender_tombstones::SenderTombstone;
 
@@ -29,8 +29,9 @@ pub enum Event {
     LookUp(Box<Lookup>),
     /// Activate a room, because a request that needs it has been rejected as `Busy`.
     Activate(RoomName),
-    /// Delete a passive room from its members' indexes. The offset is that of the passivation.
-    Passivated(RoomName, Vec<UserId>, Offset),
+    /// Delete a passive room from its members' indexes. The offset is that of the passivation,
+    /// and the sequence includes the room's image.
+    Passivated(RoomName, Vec<UserId>, Offset, Sequence),
     /// Ask the owners of these rooms to passivate them, because a member has too many.
     Shed(Vec<RoomName>),
     /// Report a command that could not be decoded.

@@ -1176,8 +1176,8 @@ impl Shard {
                 .outputs
                 .push(Output::Archive(ArchiveRequest::Lookup(lookup))),
             Event::Activate(room) => self.request_activation(&room, None, None),
-            Event::Passivated(room, members, offset) => {
-                let unindex = calls::unindex(room, members, offset);
+            Event::Passivated(room, members, offset, sequence) => {
+                let unindex = calls::unindex(room, members, offset, sequence);
                 self.defer(Job::Workflow(unindex));
             }
             Event::Shed(rooms) => self.defer(Job::Workflow(calls::request_passivation(rooms))),

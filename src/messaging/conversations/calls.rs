@@ -15,7 +15,7 @@ use ringpost_chat::features::room_data::ReadRoomData;
 use ringpost_chat::features::room_index::Unindex;
 use ringpost_chat::features::room_index::{Release, Reserve};
 use ringpost_chat::features::summary::{Summarize, Summary};
-use ringpost_chat::{Command, Data, Grant, MessageKey, Position, Prefs, Version};
+use ringpost_chat::{Command, Data, Grant, MessageKey, Position, Prefs, Sequence, Version};
 use ringpost_protocol::client::conversation::MemberUpdate;
 
 use super::workflow::{Round, Workflow};
@@ -273,12 +273,18 @@ pub fn mark_read(
 
 /// Deletes a passive room from its members' indexes. An entry that this leaves behind activates the
 /// room at its user's next login, and is deleted when the room is passivated again.
-pub fn unindex(room: RoomName, members: Vec<UserId>, passivated_at: Offset) -> Workflow {
+pub fn unindex(
+    room: RoomName,
+    members: Vec<UserId>,
+    passivated_at: Offset,
+    sequence: Sequence,
+) -> Workflow {
     Workflow::new(move |ctx| {
         let commands = members.into_iter().map(|user| Unindex {
             user,
             room: room.clone(),
             passivated_at,
+            sequence,
         });
         Some(Round::all(commands, ctx.deadline(), |_, _| None))
     })

@@ -47,7 +47,7 @@ fn encoding_matches_the_golden_file() {
 
 #[test]
 fn protocol_version_is_pinned() {
-    assert_eq!(super::PROTOCOL_VERSION, 40);
+    assert_eq!(super::PROTOCOL_VERSION, 41);
 }
 
 fn node(id: &str) -> Member {

@@ -3,6 +3,7 @@
 use ringpost_chat::{
     Activation, ListRow, MessageKey, RoomHash, RoomImage, Row, Sequence, StreamState, Stub,
 };
+use ringpost_cluster::ring::PartitionId;
 
 use super::field::{ensure, number, required};
 use super::proto;
@@ -23,6 +24,24 @@ impl Wire for Sequence {
             generation: number(proto.generation)?,
             writes: number(proto.writes)?,
         })
+    }
+}
+
+impl Wire for (PartitionId, Sequence) {
+    type Proto = proto::PartitionSequence;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::PartitionSequence {
+            partition: self.0.into_proto(),
+            sequence: Some(self.1.into_proto()),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok((
+            Wire::from_proto(proto.partition)?,
+            required(proto.sequence)?,
+        ))
     }
 }
 

@@ -462,9 +462,14 @@ impl Wire for Operation {
             Self::Activate(activation) => {
                 operation::Kind::Activate(Arc::unwrap_or_clone(activation).into_proto())
             }
-            Self::Unindex { inbox, room } => operation::Kind::Unindex(operation::Unindex {
+            Self::Unindex {
+                inbox,
+                room,
+                archived,
+            } => operation::Kind::Unindex(operation::Unindex {
                 inbox: Some(inbox.into_proto()),
                 room: room.into_proto(),
+                archived: Some(archived.into_proto()),
             }),
             Self::Barrier | Self::Reported(_) => operation::Kind::Barrier(proto::Empty {}),
         };
@@ -583,6 +588,7 @@ impl Wire for Operation {
             operation::Kind::Unindex(unindex) => Self::Unindex {
                 inbox: required(unindex.inbox)?,
                 room: Wire::from_proto(unindex.room)?,
+                archived: required(unindex.archived)?,
             },
             operation::Kind::Barrier(_) => Self::Barrier,
         };
@@ -741,6 +747,7 @@ impl Wire for SnapshotMeta {
             sequence: Some(self.sync.sequence.into_proto()),
             synced_at: self.sync.synced_at,
             unsynced_at: self.sync.unsynced_at,
+            unindexed: self.unindexed.into_proto(),
         }
     }
 
@@ -769,6 +776,7 @@ impl Wire for SnapshotMeta {
                 synced_at: number(proto.synced_at)?,
                 unsynced_at: number(proto.unsynced_at)?,
             },
+            unindexed: Vec::from_proto(proto.unindexed)?,
         })
     }
 }

@@ -143,7 +143,8 @@ impl Reservation {
         tx.append(&Operation::Passivate { room, top });
         if !self.indexed.is_empty() {
             // The room left memory with its reservation, which has committed.
-            tx.emit(Event::Passivated(self.room, self.indexed, top));
+            let sequence = tx.replica().sync_state().sequence;
+            tx.emit(Event::Passivated(self.room, self.indexed, top, sequence));
         }
         Ok(())
     }

@@ -97,6 +97,7 @@ fn operations() -> Vec<Operation> {
         Operation::Unindex {
             inbox: inbox("bob"),
             room: RoomName::new("lobby").unwrap(),
+            archived: (PartitionId(7), SEQUENCE),
         },
         Operation::Activate(Arc::new(activation)),
     ];
@@ -131,7 +132,15 @@ pub fn requests() -> Vec<(&'static str, Request)> {
             ..SnapshotChunk::default()
         })))
     };
+    let unindexed = SnapshotMeta {
+        unindexed: vec![(PartitionId(7), SEQUENCE)],
+        ..super::meta()
+    };
     vec![
+        (
+            "unindexed",
+            Request::Replica(partition, snapshot(unindexed).into()),
+        ),
         ("archive", Request::Replica(partition, append.into())),
         (
             "archive",

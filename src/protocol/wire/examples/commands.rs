@@ -17,7 +17,7 @@ use ringpost_chat::features::room_index::{
     IndexPage, ListIndex, Release, Reserve, Unindex, WriteIndex,
 };
 use ringpost_chat::features::summary::{Recency, Summarize, Summary};
-use ringpost_chat::{Grant, ListKey, ListSelection};
+use ringpost_chat::{Grant, ListKey, ListSelection, Sequence};
 
 use super::*;
 use crate::link::commands::RunCommands;
@@ -157,6 +157,10 @@ pub fn archive_requests() -> Vec<(&'static str, Request)> {
             user: user("bob"),
             room: lobby(),
             passivated_at: 300,
+            sequence: Sequence {
+                generation: 2,
+                writes: 7,
+            },
         }),
         request(RequestPassivation { room: lobby() }),
         request(crate::link::GiveUpRooms),

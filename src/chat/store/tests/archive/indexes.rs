@@ -20,10 +20,11 @@ fn write_index(owner: &Owner) -> WriteIndex {
 /// Returns the command for bob's index, if the owner has announced a passivation.
 fn take_unindex(owner: &mut Owner) -> Option<Unindex> {
     owner.events.drain(..).find_map(|event| match event {
-        Event::Passivated(room, _, passivated_at) => Some(Unindex {
+        Event::Passivated(room, _, passivated_at, sequence) => Some(Unindex {
             user: user("bob"),
             room,
             passivated_at,
+            sequence,
         }),
         _ => None,
     })
@@ -45,6 +46,40 @@ fn a_passive_room_leaves_the_index_without_a_tombstone() {
     owner.status.may_advance_horizon = true;
     owner.call(unindex).unwrap();
     assert!(owner.replica().rows().is_empty());
+}
+
+/// Otherwise, a new owner would serve outdated list rows after a rollback of the database.
+#[test]
+fn every_replica_knows_the_sequence_that_a_deletion_relies_on() {
+    let mut owner = Owner::new();
+    owner.call(write_index(&owner)).unwrap();
+    owner.passivate();
+    let unindex = take_unindex(&mut owner).unwrap();
+    let mut follower = duplicate(owner.replica());
+    owner.log.appended.clear();
+    owner.call(unindex.clone()).unwrap();
+
+    for operation in &owner.log.appended {
+        follower.apply(5, operation);
+    }
+    let mut restarted = Replica::new(&Arc::default());
+    for part in follower.checkpoint(5, follower.end(), 1) {
+        restarted.local_state_mut().load(5, part);
+    }
+    let mut backfilled = Replica::new(&Arc::default());
+    let chunk = crate::Chunk {
+        meta: Some(follower.snapshot_meta()),
+        ..crate::Chunk::default()
+    };
+    backfilled.install(5, chunk);
+
+    for replica in [follower, restarted, backfilled] {
+        let [(_, sequence)] = replica.unindexed_sequences(5)[..] else {
+            panic!("expected exactly one sequence");
+        };
+        assert_eq!(sequence, unindex.sequence);
+        assert_eq!(replica.unindexed_sequences(6), []);
+    }
 }
 
 #[test]
