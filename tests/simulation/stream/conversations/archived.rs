@@ -49,7 +49,7 @@ impl World {
             let message = &conversation.messages[number];
             // The archive receives appends only once their message has ended or been dropped.
             let is_unfinished = text.state == "open" && !message.has_ended(self.now, loss)
-                || text.state == "cancelled" && message.is_open && conversation.may_drop;
+                || text.state == "cancelled" && message.is_evicted;
             if is_unfinished && !conversation.is_erased(message, self.now, loss) {
                 continue;
             }

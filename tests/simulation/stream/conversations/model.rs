@@ -136,7 +136,9 @@ impl Conversation {
             offsets: BTreeMap::new(),
             endings: BTreeMap::new(),
         });
+        let mut held = BTreeSet::new();
         for entry in replica.streams().messages(&self.key) {
+            held.insert(entry.offset);
             // A replica with a gap may have missed the change that closed a message, and then takes
             // a later edit for its ending until it is backfilled.
             if let Some(ending) = entry.ending().filter(|_| replica.is_complete()) {
@@ -144,6 +146,15 @@ impl Conversation {
                     entry.message.id()[1..].parse().expect("a number"),
                     ending.offset,
                 );
+            }
+        }
+        // A room that has been unloaded as a whole has evicted nothing.
+        if self.may_drop && replica.is_complete() && replica.stream(&self.key).is_some() {
+            for (number, offset) in &order.offsets {
+                let message = &mut self.messages[*number];
+                let is_dropped = *offset <= replica.end() && !held.contains(offset);
+                message.is_evicted |=
+                    is_dropped && message.is_open && !order.endings.contains_key(number);
             }
         }
         let loaded = replica.streams().loaded(&self.key).iter();

@@ -37,6 +37,8 @@ pub struct Message {
     pub first_word: String,
     /// Whether it was sent as an open message.
     pub is_open: bool,
+    /// Whether a replica has dropped it while it was open, which cancels it.
+    pub is_evicted: bool,
     /// Whether its body is a list of parts. Only open messages use parts.
     pub has_parts: bool,
     pub is_silent: bool,
@@ -344,7 +346,8 @@ impl Message {
             "" => (!self.is_open || is_finished, !is_cancelled),
             "open" => (self.is_open && !is_finished, !is_cancelled),
             "cancelled" => (
-                self.is_open && self.cancel.is_some_and(|cancel| !cancel.is_rejected),
+                self.is_evicted
+                    || self.is_open && self.cancel.is_some_and(|cancel| !cancel.is_rejected),
                 !is_finished,
             ),
             "timed_out" => (

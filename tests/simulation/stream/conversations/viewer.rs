@@ -405,6 +405,15 @@ impl World {
         self.check_visible(id, room, entry, value);
         let client = self.connections[id].client;
         let number = message_number(entry.id);
+        // Readers get no event for an eviction. Only a later change shows them the archived state.
+        let conversation = &self.chat.rooms[room];
+        let cancel = conversation.messages[number].cancel;
+        if value.get("message").unwrap_or(value)["state"] == "cancelled"
+            && cancel.is_none_or(|cancel| cancel.is_rejected)
+            && !conversation.amended.contains(&number)
+        {
+            return self.fail_connection(id, "a cancellation that nobody asked for", value);
+        }
         // A subscription replays what its client missed, so only sessions that rely on membership
         // receive each message exactly once.
         let subscribes = self.permission(client, room).may_read()
@@ -523,25 +532,8 @@ impl World {
         let message = &self.chat.rooms[room].messages[number];
         let is_erased = self.chat.rooms[room].is_erased(message, requested_at, loss);
         let started_at = message.sent.started_at;
-        // A message that was dropped while open is archived as `cancelled`, and a reaction loads it
-        // back from the archive in that state.
-        let is_archived =
-            text.state == "cancelled" && self.chat.rooms[room].amended.contains(&number);
-        let as_open = || Text {
-            state: "open".to_owned(),
-            ..text.clone()
-        };
-        let checked = message
-            .check(text, requested_at, self.now, loss)
-            .or_else(|violation| {
-                if is_archived {
-                    message.check(&as_open(), requested_at, self.now, loss)
-                } else {
-                    Err(violation)
-                }
-            });
         !is_erased
-            && match checked {
+            && match message.check(text, requested_at, self.now, loss) {
                 Ok(()) => true,
                 Err(TextError::Impossible | TextError::Stale) => false,
                 Err(TextError::Incomplete) => {

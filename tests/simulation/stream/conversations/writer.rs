@@ -170,6 +170,7 @@ impl World {
             client,
             user: self.clients[client].user,
             is_open,
+            is_evicted: false,
             has_parts: is_open && self.rng.random(),
             is_silent: self.rng.random_bool(0.12),
             mentions: mentions.unwrap_or_default(),
