@@ -20,7 +20,7 @@ x-app: &app
     ADMIN_URL: http://127.0.0.1:7201
 
 x-node: &node
-  image: ringpost:0.4.0
+  image: ringpost:0.5.0
   # node1 builds the image locally. Never pull it: a registry image with this name is not ours.
   pull_policy: never
   restart: unless-stopped

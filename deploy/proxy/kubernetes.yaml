@@ -82,7 +82,7 @@ spec:
               sleep:
                 seconds: 15
         - name: ringpost
-          image: ringpost:0.4.0
+          image: ringpost:0.5.0
           # Behind an ingress controller, add its addresses with `--trusted-proxies`. Otherwise, all
           # clients share the limits of one address.
           args: [proxy, "--upstream=127.0.0.1:3000", "--key=query:user"]
