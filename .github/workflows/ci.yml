@@ -15,6 +15,10 @@ on:
         description: Run the full suite instead of the quick run.
         type: boolean
         default: false
+      artifact:
+        description: A workflow artifact with the release archive to test, instead of a local build.
+        type: string
+        default: ""
 
 permissions:
   contents: read
@@ -63,6 +67,17 @@ jobs:
         run: |
           rustup toolchain install --profile minimal --no-self-update "$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)"
           cargo install --locked cargo-deny
+      - uses: actions/download-artifact@v8
+        if: inputs.artifact
+        with:
+          name: ${{ inputs.artifact }}
+          path: target/shipped
+      - name: Test the shipped binary
+        if: inputs.artifact
+        run: |
+          tar --extract --strip-components 1 --directory target/shipped --file target/shipped/ringpost-*-linux-musl.tar.gz
+          target/shipped/ringpost --version
+          echo "RINGPOST_BIN=$PWD/target/shipped/ringpost" >>"$GITHUB_ENV"
       - run: .ci/run
         if: env.RUNS_ALL != 'true'
       - run: .ci/run all

@@ -23,11 +23,13 @@ jobs:
         env:
           TAG: ${{ github.ref_type == 'tag' && github.ref_name || '' }}
 
+  # The test nodes run the binary that we ship, which unlike a local build is linked against musl.
   ci:
-    needs: versions
+    needs: program
     uses: ./.github/workflows/ci.yml
     with:
       all: true
+      artifact: part-program-ubuntu-24.04
 
   # Each platform's archive, wheel, npm package and image contain the same binary. Profile-guided
   # optimization compiles it twice, with a training run in between.
