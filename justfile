@@ -132,7 +132,7 @@ soak minutes="60" rate="2000" fault_seconds="120":
     RINGPOST_SOAK_MINUTES={{minutes}} RINGPOST_SOAK_RATE={{rate}} RINGPOST_SOAK_FAULT_SECONDS={{fault_seconds}} \
         cargo test --locked --profile checked --test soak -- --nocapture
 
-# Model-checks the protocols in docs/concepts/replication.md.
+# Model-checks the protocols in docs/internals/replication.md.
 models:
     .ci/run models
 

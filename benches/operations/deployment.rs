@@ -274,7 +274,7 @@ pub fn send_until_accepted(node: &Node, messages: &[Value]) {
 }
 
 /// Waits until the node is ready and sees no under-replicated member, as the rolling restart
-/// procedure in `docs/operations/upgrade.md` prescribes.
+/// procedure in `docs/operations/maintenance.md` prescribes.
 pub fn wait_replicated(node: &Node) {
     poll(&format!("{} sees full replication", node.id), || {
         node.is_ready() && node.view().is_some_and(|view| view.is_replicated())

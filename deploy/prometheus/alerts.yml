@@ -89,25 +89,6 @@ groups:
           description: "A node restarted on an empty or stale directory, and the cluster needs the original."
           runbook_url: docs/reference/alerts.md#alert-ringpostdirectorymissing
 
-      - alert: RingpostLossAccepted
-        expr: ringpost_recent_accepted_losses > 0
-        labels:
-          severity: warning
-        annotations:
-          summary: "{{ $labels.instance }} reports that an operator accepted data loss"
-          description: "A node or data directory was removed with --accept-loss or --force in the last hour."
-          runbook_url: docs/reference/alerts.md#alert-ringpostlossaccepted
-
-      - alert: RingpostMembersSuspect
-        expr: sum by (job) (increase(ringpost_suspicions_total[2m])) > 0
-        for: 5m
-        labels:
-          severity: warning
-        annotations:
-          summary: "Some nodes keep missing their health probes"
-          description: "A node is overloaded or paused, or the network is dropping packets."
-          runbook_url: docs/reference/alerts.md#alert-ringpostmemberssuspect
-
       - alert: RingpostLinkDown
         expr: ringpost_links_connected < ringpost_members_alive + ringpost_members_suspect - 1
         for: 1m
@@ -118,16 +99,6 @@ groups:
           description: "Gossip still reaches the peer, but the connection for messages is failing, both directly and through relays."
           runbook_url: docs/reference/alerts.md#alert-ringpostlinkdown
 
-      - alert: RingpostLinkRelayed
-        expr: ringpost_links_relayed > 0
-        for: 5m
-        labels:
-          severity: warning
-        annotations:
-          summary: "{{ $labels.instance }} can reach a peer only through a relay"
-          description: "Messages are being delivered, but the direct connection between two nodes is failing."
-          runbook_url: docs/reference/alerts.md#alert-ringpostlinkrelayed
-
       - alert: RingpostUnderReplicated
         expr: ringpost_streams_under_replicated > 0
         for: 2m
@@ -137,25 +108,6 @@ groups:
           summary: "{{ $value }} inboxes and rooms on {{ $labels.instance }} are under-replicated"
           description: "If the node fails now, accepted messages may be lost."
           runbook_url: docs/reference/alerts.md#alert-ringpostunderreplicated
-
-      - alert: RingpostHoldersPassedOver
-        expr: increase(ringpost_holders_passed_over_total[10m]) > 0
-        labels:
-          severity: warning
-        annotations:
-          summary: "{{ $labels.instance }} bypassed a slow replica"
-          description: "The replica is up but did not acknowledge writes in time. A temporary replica has taken its place."
-          runbook_url: docs/reference/alerts.md#alert-ringpostholderspassedover
-
-      - alert: RingpostPeersRefused
-        expr: increase(ringpost_peers_refused_total[5m]) + increase(ringpost_peer_tls_errors_total[5m]) > 0
-        for: 10m
-        labels:
-          severity: warning
-        annotations:
-          summary: "{{ $labels.instance }} is rejecting peer connections"
-          description: "The caller has a mismatched cluster name, secret or certificate, or is not a Ringpost node."
-          runbook_url: docs/reference/alerts.md#alert-ringpostpeersrefused
 
       - alert: RingpostVersionsDiffer
         expr: count by (job) (count by (job, version) (ringpost_build_info)) > 1
@@ -189,26 +141,6 @@ groups:
           description: "The nodes or the network between them are overloaded, or a replica is slow."
           runbook_url: docs/reference/alerts.md#alert-ringpostdeliveryslow
 
-      - alert: RingpostReplicationSlow
-        expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(ringpost_replication_seconds_bucket[5m]))) > 0.25
-        for: 10m
-        labels:
-          severity: warning
-        annotations:
-          summary: "Replication from {{ $labels.instance }} is slow: p99 latency is over {{ $value | humanizeDuration }}"
-          description: "Every stored message waits for its replicas, so receipts are also delayed."
-          runbook_url: docs/reference/alerts.md#alert-ringpostreplicationslow
-
-      - alert: RingpostPeerQueueFull
-        expr: increase(ringpost_peer_queue_full_total[2m]) > 0
-        for: 5m
-        labels:
-          severity: warning
-        annotations:
-          summary: "The queue from {{ $labels.instance }} to a peer is full"
-          description: "Further messages are rejected or delayed. The peer or the network path to it is too slow."
-          runbook_url: docs/reference/alerts.md#alert-ringpostpeerqueuefull
-
       - alert: RingpostInboxesFull
         expr: sum by (job) (increase(ringpost_messages_inbox_full_total[5m])) > 0
         for: 10m
@@ -218,16 +150,6 @@ groups:
           summary: "Messages are being rejected because inboxes are full"
           description: "Users are offline, or their clients are not acknowledging messages."
           runbook_url: docs/reference/alerts.md#alert-ringpostinboxesfull
-
-      - alert: RingpostMessagesExpire
-        expr: sum by (job) (increase(ringpost_expired_total[30m])) > 0
-        for: 60m
-        labels:
-          severity: info
-        annotations:
-          summary: "Stored messages are expiring unread"
-          description: "Recipients did not acknowledge the messages within --inbox-age, so they were dropped."
-          runbook_url: docs/reference/alerts.md#alert-ringpostmessagesexpire
 
       - alert: RingpostWebhooksDropped
         expr: increase(ringpost_webhook_dropped_total[10m]) > 0
@@ -269,26 +191,6 @@ groups:
           summary: "{{ $labels.instance }} is shedding requests because the cluster is overloaded"
           description: "Add nodes or CPUs, or look for a slow disk. The node's log identifies the slow owner."
           runbook_url: docs/reference/alerts.md#alert-ringpostoverloaded
-
-      - alert: RingpostSlowReaders
-        expr: rate(ringpost_slow_readers_total[5m]) > 0.1
-        for: 10m
-        labels:
-          severity: warning
-        annotations:
-          summary: "{{ $labels.instance }} is disconnecting slow clients"
-          description: "The clients or their networks cannot keep up with incoming messages."
-          runbook_url: docs/reference/alerts.md#alert-ringpostslowreaders
-
-      - alert: RingpostManyUnauthorized
-        expr: rate(ringpost_unauthorized_total[5m]) > 0.2 * rate(ringpost_connections_total[5m]) and rate(ringpost_unauthorized_total[5m]) > 1
-        for: 10m
-        labels:
-          severity: warning
-        annotations:
-          summary: "{{ $labels.instance }} is rejecting many tokens"
-          description: "A key was rotated on only one side, clocks are skewed, or an attacker is guessing tokens."
-          runbook_url: docs/reference/alerts.md#alert-ringpostmanyunauthorized
 
       - alert: RingpostKeyReloadFailed
         expr: ringpost_key_files_unusable > 0
@@ -386,15 +288,6 @@ groups:
           description: "This is a bug in Ringpost. The node keeps running."
           runbook_url: docs/reference/alerts.md#alert-ringpostconnectionpanics
 
-      - alert: RingpostLogLinesDropped
-        expr: increase(ringpost_log_lines_dropped_total[10m]) > 0
-        labels:
-          severity: warning
-        annotations:
-          summary: "{{ $labels.instance }} is dropping log lines"
-          description: "The node's standard error is closed or is being read too slowly."
-          runbook_url: docs/reference/alerts.md#alert-ringpostloglinesdropped
-
       - alert: RingpostBackendUnanswered
         expr: increase(ringpost_access_unanswered_total[2m]) > 0
         for: 5m
@@ -404,26 +297,6 @@ groups:
           summary: "The backend at --access-url is not responding to {{ $labels.instance }}"
           description: "Client requests that depend on a callback are failing."
           runbook_url: docs/reference/alerts.md#alert-ringpostbackendunanswered
-
-      - alert: RingpostRecordsRefused
-        expr: increase(ringpost_records_refused_total[5m]) > 0
-        for: 10m
-        labels:
-          severity: warning
-        annotations:
-          summary: "{{ $labels.instance }} is rejecting gossip about another node"
-          description: "The other node advertises an invalid address, has a skewed clock, or is sending invalid gossip."
-          runbook_url: docs/reference/alerts.md#alert-ringpostrecordsrefused
-
-      - alert: RingpostRoomMessagesDropped
-        expr: increase(ringpost_room_messages_dropped_total[2m]) > 0
-        for: 10m
-        labels:
-          severity: warning
-        annotations:
-          summary: "{{ $labels.instance }} is dropping transient room messages"
-          description: "A room is receiving messages faster than this node can fan them out."
-          runbook_url: docs/reference/alerts.md#alert-ringpostroommessagesdropped
 
       - alert: RingpostPostgresFailing
         expr: increase(ringpost_postgres_errors_total[2m]) > 0
@@ -492,16 +365,6 @@ groups:
           summary: "{{ $labels.instance }} has dropped events from the event feed"
           description: "The webhook or the archive will never receive these events."
           runbook_url: docs/reference/alerts.md#alert-ringpostfeedgap
-
-      - alert: RingpostArchiveUnanswered
-        expr: increase(ringpost_archive_unanswered_total[2m]) > 0
-        for: 3m
-        labels:
-          severity: warning
-        annotations:
-          summary: "Archive reads are timing out on {{ $labels.instance }}"
-          description: "Clients cannot fetch or change archived messages."
-          runbook_url: docs/reference/alerts.md#alert-ringpostarchiveunanswered
 
       - alert: RingpostOutboxLags
         expr: ringpost_postgres_outbox_lag_seconds > 60

@@ -46,22 +46,6 @@ tests:
               description: The network is partitioned, or some links work in only one direction.
               runbook_url: docs/reference/alerts.md#alert-ringpostviewsdiffer
 
-  - name: Fires for repeated suspicions, but not for a single crash.
-    interval: 15s
-    input_series:
-      - { series: 'ringpost_suspicions_total{job="flaps",instance="n1"}', values: "0x10 0+0.25x50" }
-      - { series: 'ringpost_suspicions_total{job="dies",instance="n1"}', values: "0x10 1x50" }
-    alert_rule_test:
-      - eval_time: 12m
-        alertname: RingpostMembersSuspect
-        exp_alerts:
-          - exp_labels: { severity: warning, job: flaps }
-            exp_annotations:
-              summary: Some nodes keep missing their health probes
-              description: A node is overloaded or paused, or the network is dropping packets.
-              runbook_url: docs/reference/alerts.md#alert-ringpostmemberssuspect
-      - { eval_time: 4m, alertname: RingpostMembersSuspect }
-
   - name: Keeps firing for as long as a key file is invalid.
     interval: 15s
     input_series:
@@ -146,7 +130,6 @@ tests:
       - { series: 'ringpost_archive_lag_seconds{job="ringpost",instance="n1"}', values: "30x20 90x40" }
       - { series: 'ringpost_postgres_outbox_lag_seconds{job="ringpost",instance="n1"}', values: "30x20 90x40" }
       - { series: 'ringpost_feed_dropped_total{job="ringpost",instance="n1"}', values: "0x20 1+1x40" }
-      - { series: 'ringpost_archive_unanswered_total{job="ringpost",instance="n1"}', values: "0x20 1+1x40" }
       - { series: 'ringpost_postgres_errors_total{job="ringpost",instance="n1"}', values: "0x20 1+1x40" }
       - { series: 'ringpost_postgres_outbox_failed_total{job="ringpost",instance="n1"}', values: "0x20 1+1x40" }
     alert_rule_test:
@@ -159,7 +142,6 @@ tests:
           - { labels: '{alertname="RingpostFeedLags"}', value: 1 }
           - { labels: '{alertname="RingpostArchiveLags"}', value: 1 }
           - { labels: '{alertname="RingpostFeedGap"}', value: 1 }
-          - { labels: '{alertname="RingpostArchiveUnanswered"}', value: 1 }
           - { labels: '{alertname="RingpostPostgresFailing"}', value: 1 }
           - { labels: '{alertname="RingpostOutboxLags"}', value: 1 }
           - { labels: '{alertname="RingpostOutboxFailed"}', value: 1 }
@@ -197,26 +179,23 @@ tests:
                 The nodes or the network between them are overloaded, or a replica is slow.
               runbook_url: docs/reference/alerts.md#alert-ringpostdeliveryslow
 
-  - name: An accepted loss fires immediately, and other incidents only if they persist.
+  - name: Incidents fire only if they persist.
     interval: 15s
     input_series:
       - { series: 'ringpost_cluster_conflicts{job="ringpost",instance="n1"}', values: "1x20 0x20" }
       - { series: 'ringpost_awaits_bootstrap{job="ringpost",instance="n1"}', values: "1x20 0x20" }
       - { series: 'ringpost_missing_directories{job="ringpost",instance="n1"}', values: "1x20 0x20" }
-      - { series: 'ringpost_recent_accepted_losses{job="ringpost",instance="n1"}', values: "1x20 0x20" }
       - { series: 'ringpost_disk_failed{job="ringpost",instance="n1"}', values: "1x20 0x20" }
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 45s
-        exp_samples:
-          - { labels: '{alertname="RingpostLossAccepted"}', value: 1 }
+        exp_samples: []
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 3m
         exp_samples:
           - { labels: '{alertname="RingpostClusterConflict"}', value: 1 }
           - { labels: '{alertname="RingpostBootstrapWaiting"}', value: 1 }
           - { labels: '{alertname="RingpostDirectoryMissing"}', value: 1 }
-          - { labels: '{alertname="RingpostLossAccepted"}', value: 1 }
           - { labels: '{alertname="RingpostDiskFailed"}', value: 1 }
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 6m

@@ -10,7 +10,7 @@
 //! - [`ArchiveStore`] is the interface to the database. [`sqlite`] and `postgres`
 //!   implement it, and `conformance` tests both.
 //!
-//! `docs/concepts/passivation.md` describes the protocol.
+//! `docs/internals/passivation.md` describes the protocol.
 
 #![allow(
     missing_docs,

@@ -1,7 +1,7 @@
 //! [`ArchiveStore`], the interface to the database.
 //!
 //! The documentation of its methods is the specification that every implementation follows, and
-//! that the conformance suite checks. `docs/concepts/passivation.md` explains the protocol.
+//! that the conformance suite checks. `docs/internals/passivation.md` explains the protocol.
 
 use async_trait::async_trait;
 use ringpost_base::id::{RoomName, StreamKey, UserId};

@@ -36,7 +36,7 @@
 //!
 //! # Terms
 //!
-//! `docs/glossary.md` defines the project-wide terms, and `docs/concepts/data-model.md` describes
+//! `docs/glossary.md` defines the project-wide terms, and `docs/concepts/guarantees.md` describes
 //! the behavior that applications see. This crate also uses the following:
 //!
 //! - A node *serves* a partition once it is the owner and has committed everything it inherited.

@@ -41,7 +41,7 @@
 //! | generation | One process of a node, by start time | One Raft group, started by a bootstrap |
 //! | incarnation | SWIM's counter for refuting suspicion | A node's identity until it loses data |
 //!
-//! `docs/concepts/replication.md` specifies the protocol. Comments cite its rules by number.
+//! `docs/internals/replication.md` specifies the protocol. Comments cite its rules by number.
 
 // Time and random seeds must be passed in as arguments. `clippy.toml` lists the forbidden calls.
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]

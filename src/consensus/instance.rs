@@ -213,7 +213,7 @@ impl RaftInstance {
     ///
     /// We may have been deposed without knowing it, and a newer coordinator may have removed the
     /// node. We therefore ask a quorum to confirm that we are still the leader before we consult
-    /// the map (rule 11 in `docs/concepts/replication.md`).
+    /// the map (rule 11 in `docs/internals/replication.md`).
     pub async fn grant_lease(&self, lease_request: LeaseRequest) -> Result<Reply, Status> {
         if !self.raft.is_leader() {
             return Err(Status::failed_precondition(

@@ -2,7 +2,7 @@
 //!
 //! [`ringpost_cluster::map`] contains the state machine and all policy. This crate supplies the
 //! I/O: Raft's storage and network, the timers, and the tasks that drive them.
-//! `docs/concepts/replication.md` specifies the protocol.
+//! `docs/internals/replication.md` specifies the protocol.
 //!
 //! The rest of the node sees only a [`MapHandle`], through which it submits records and watches the
 //! [`MapState`]. All tasks run on a dedicated thread, so that message traffic and ticks cannot

@@ -207,7 +207,7 @@ async fn maintain_lease(context: &Context, instance: &RaftInstance) {
         let renewal = async {
             // The coordinator counts the lease from when it grants it. We count from before the
             // request, so that we stop serving no later than the coordinator assumes (rule 11 in
-            // `docs/concepts/replication.md`).
+            // `docs/internals/replication.md`).
             let requested_at = context.now();
             let has_lease =
                 request_lease(context, instance, coordinator.as_ref(), lease_request).await;

@@ -99,9 +99,9 @@ async fn websocket(client: &Admitted, head: &Parts) -> Result<EndpointResponse, 
             )
         }
         Ok(Destination::Elsewhere { node, url }) => {
-            let location = redirect::location(&url, client.server.config.redirect_location);
+            let location = redirect::location(&url);
             // The client is moving to another node, so this connection will not be reused.
-            let headers = [JSON, ("location", &*location), ("connection", "close")];
+            let headers = [JSON, ("location", location), ("connection", "close")];
             let body = redirect::redirect_body(&node, &url);
             return Ok(response(307, &headers, body).into());
         }

@@ -13,7 +13,7 @@ use ringpost_cluster::ring::Partitions;
 use crate::rules::key::{InvalidSource, KeySource};
 
 /// The settings that `proxy` shares with `serve`.
-const SHARED: [&str; 31] = [
+const SHARED: [&str; 29] = [
     "cluster",
     "listen",
     "peer_listen",
@@ -35,8 +35,6 @@ const SHARED: [&str; 31] = [
     "admin_tls_cert",
     "admin_tls_key",
     "trusted_proxies",
-    "probe_period",
-    "probe_timeout",
     "suspicion_timeout",
     "handshake_timeout",
     "max_header_bytes",

@@ -1,4 +1,4 @@
-//! Fencing (rules 5 and 6 of `docs/concepts/replication.md`).
+//! Fencing (rules 5 and 6 of `docs/internals/replication.md`).
 //!
 //! An owner numbers the fencing tokens that it issues. Every node tracks the latest epoch and token
 //! that it has accepted, and rejects older ones.

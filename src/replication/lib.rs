@@ -7,8 +7,8 @@
 //! The crate knows nothing about the data itself. The application supplies it by implementing
 //! [`StateMachine`].
 //!
-//! `docs/concepts/replication.md` specifies the protocol and gives its safety argument. Comments in
-//! this crate refer to its rules by number.
+//! `docs/internals/replication.md` specifies the protocol and gives its safety argument. Comments
+//! in this crate refer to its rules by number.
 //!
 //! # Design
 //!
@@ -103,4 +103,4 @@ pub use self::set::{Effect, PartitionSet, Registered, Shortfall, Touched};
 pub use self::snapshot::{ChunkSpace, ResumePoint, TransferStart};
 pub use self::state_machine::{Applied, Chunk, CursorOf, Millis, Operation, StateMachine, TopicOf};
 pub use self::step::{IncarnationStatus, LocalDisk, Members, Output, Step};
-pub use self::transfers::{ChunkPriority, ChunkRequest, Transfers};
+pub use self::transfers::{ChunkPriority, ChunkRequest, REPAIR_RATE, Transfers};

@@ -2,7 +2,7 @@
 //!
 //! A node holds up to two replicas of a partition. The *current* replica receives new operations.
 //! After a reset, the node also keeps its *former* replica until the current one is complete (rule
-//! 8 of `docs/concepts/replication.md`).
+//! 8 of `docs/internals/replication.md`).
 
 use std::sync::Arc;
 

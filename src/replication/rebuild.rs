@@ -1,5 +1,5 @@
 //! The rebuilding owner role, for an owner whose replica is not in sync (rules 9 and 10 of
-//! `docs/concepts/replication.md`).
+//! `docs/internals/replication.md`).
 //!
 //! A rebuilding owner queries the members for their replicas, which also fences them. Based on
 //! their reports, it takes one of three actions:

@@ -1,6 +1,6 @@
 //! Chooses the replicas that an owner proposes for its map entry.
 //!
-//! This is rule 2 of `docs/concepts/replication.md`, implemented as a pure function.
+//! This is rule 2 of `docs/internals/replication.md`, implemented as a pure function.
 
 use ringpost_cluster::epoch::{Offset, Process};
 use ringpost_cluster::map::{Entry, Incarnation, ProposedReplica};

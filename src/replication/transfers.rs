@@ -7,7 +7,7 @@
 //! [`QUEUE_MS`] of chunks, however many peers are sending. LEDBAT (RFC 6817) yields to other
 //! traffic in the same way.
 //!
-//! The combined rate of all windows is capped by `--repair-rate`, because a backfill also costs CPU
+//! The combined rate of all windows is capped by [`REPAIR_RATE`], because a backfill also costs CPU
 //! time and disk writes.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -19,6 +19,8 @@ use crate::message::ReplicaMessage;
 use crate::snapshot::first_chunk_bytes;
 use crate::state_machine::{Chunk, Millis, Operation};
 
+/// Maximum rate at which a node fetches replica data, in bytes per second.
+pub const REPAIR_RATE: usize = 64 * 1024 * 1024;
 /// Target size of a chunk, which takes 10 ms at 50 Mbit/s.
 pub(super) const CHUNK_BYTES: usize = 64 * 1024;
 /// Target queueing delay of chunks in the network.
@@ -30,7 +32,7 @@ const ROUND_TRIP_MAX_MS: Millis = 250;
 const WINDOW_BYTES_MIN: usize = 2 * CHUNK_BYTES;
 /// The most that a link's own flow control allows in flight.
 const WINDOW_BYTES_MAX: usize = 1024 * 1024;
-/// After a pause, a burst may use this much of `--repair-rate`. It is two ticks, because throttled
+/// After a pause, a burst may use this much of the rate. It is two ticks, because throttled
 /// transfers resume only on a tick.
 const BURST_MS: Millis = 100;
 /// A peer's transfers are aborted once it has sent no chunk for this long despite an outstanding
@@ -116,7 +118,7 @@ impl Window {
 /// The incoming transfers of all of a node's partitions.
 #[derive(Debug)]
 pub struct Transfers {
-    /// `--repair-rate`, in bytes per second.
+    /// The limit, in bytes per second.
     rate: u64,
     /// The time through which the chunks received so far have used up that rate.
     used_until_us: u64,

@@ -286,7 +286,7 @@ impl Disk {
             self.request.take_if(|_| request.is_some());
         }
         // Delete old set-aside files, because removed data must leave the disk within
-        // `--compact-interval`. Such a file may hold data that was removed half an interval before
+        // `compact_interval`. Such a file may hold data that was removed half an interval before
         // it was set aside, and this check may run a tenth of an interval late. We can therefore
         // keep the file for the remaining four tenths.
         let now_s = unix_s(source);

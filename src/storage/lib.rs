@@ -36,6 +36,7 @@ mod writer;
 use std::io;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use self::data_dir::Lock;
 use self::disk::{Disk, Settings};
@@ -49,6 +50,9 @@ use ringpost_chat::Journal;
 use ringpost_cluster::ring::Partitions;
 use ringpost_engine::router::{JournalHandle, Router};
 use ringpost_protocol::wire::proto::FileHeader;
+
+/// Maximum time until removed and expired messages are erased from the data directory.
+const COMPACT_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// Returns the header that starts each of this node's files.
 fn header(config: &Config, partitions: usize) -> FileHeader {
@@ -120,7 +124,7 @@ fn open_directory(router: Router, config: &Config, path: &Path) -> Result<Journa
     let settings = Settings {
         directory: path.to_owned(),
         header,
-        compact_interval: config.compact_interval,
+        compact_interval: COMPACT_INTERVAL,
         journal: Arc::clone(&journal),
         requests: Arc::clone(&handle.compactions),
     };

@@ -83,7 +83,7 @@ impl JournalWriter {
         // that is due.
         let mut ticks = tokio::time::interval(match config.sync {
             DiskSync::Always => IDLE_STEP_INTERVAL,
-            DiskSync::Within(time) => time.min(config.compact_interval / 10),
+            DiskSync::Within(time) => time,
         });
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         while !stop.is_cancelled() {
@@ -116,9 +116,8 @@ impl JournalWriter {
     /// Other ticks are skipped because every step wakes a blocking thread, which costs more than
     /// the rest of an idle node's tick.
     async fn wait_for_work(&self, ticks: &mut Interval) {
-        let pause = IDLE_STEP_INTERVAL.min(self.router.config.node.compact_interval / 10);
-        // Aim for the last tick that falls within `pause`.
-        let due = Instant::now() + pause.saturating_sub(ticks.period());
+        // Aim for the last tick that falls within the interval.
+        let due = Instant::now() + IDLE_STEP_INTERVAL.saturating_sub(ticks.period());
         loop {
             ticks.tick().await;
             let journal = &self.journal;

@@ -31,7 +31,6 @@ mod server {
 }
 mod reference {
     mod configuration;
-    mod http;
     mod metrics;
     mod wrap;
 }

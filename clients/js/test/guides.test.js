@@ -30,13 +30,17 @@ const STUBS = {
     },
   }),
 };
+/** Sections of the assistant guide that examples/integrations/test/guides.test.ts checks instead. */
+const INTEGRATIONS = ["Apps with their own database", "FastAPI and pydantic-ai", "assistant-ui"];
 
 /**
  * Parses a guide into its text, the files it defines, and the lines of code it adds. A file marked
- * as an `alternative` adds no lines.
+ * as an `alternative` adds no lines. The sections in `INTEGRATIONS` are left out.
  */
 async function guide(name) {
-  const text = await readFile(join(PACKAGE, "../../docs", name), "utf8");
+  const sections = (await readFile(join(PACKAGE, "../../docs", name), "utf8")).split(/^(?=## )/m);
+  const isIntegration = (section) => INTEGRATIONS.some((heading) => section.startsWith(`## ${heading}\n`));
+  const text = sections.filter((section) => !isIntegration(section)).join("");
   const [files, added] = [{}, []];
   const blocks = text.matchAll(/^```(\w+) (file|alternative)=(\S+)\n(.*?)^```/gms);
   for (const [, language, kind, file, code] of blocks) {

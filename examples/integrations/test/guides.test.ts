@@ -1,4 +1,4 @@
-// Checks that the guides show the code of the apps that the other tests run.
+// Checks that the assistant guide shows the code of the apps that the other tests run.
 
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
@@ -7,9 +7,12 @@ import { test } from "node:test";
 
 const read = (path: string) => readFileSync(join(import.meta.dirname, "../../..", path), "utf8");
 
-/** Returns a guide's code blocks, each with the prose between it and the previous one. */
-function blocksOf(guide: string) {
-  const matches = read(`docs/guides/${guide}`).matchAll(/(.*?)^```(\w*)([^\n]*)\n(.*?)^```/gms);
+/** Returns a section's code blocks, each with the prose between it and the previous one. */
+function blocksOf(heading: string) {
+  const sections = read("docs/guides/assistant.md").split(/^## /m);
+  const section = sections.find((text) => text.startsWith(`${heading}\n`));
+  assert.ok(section, `the guide has no section "${heading}"`);
+  const matches = section.matchAll(/(.*?)^```(\w*)([^\n]*)\n(.*?)^```/gms);
   return [...matches]
     .filter(([, , language]) => language !== "text")
     .map(([, prose, language, attributes, code]) => {
@@ -20,9 +23,10 @@ function blocksOf(guide: string) {
     });
 }
 
-for (const guide of ["assistant-database.md", "assistant-fastapi.md", "assistant-ui.md"]) {
-  test(`every kept or added line in ${guide} appears in order in its file`, () => {
-    const blocks = blocksOf(guide);
+// clients/js/test/guides.test.js checks the other sections.
+for (const heading of ["Apps with their own database", "FastAPI and pydantic-ai", "assistant-ui"]) {
+  test(`every kept or added line in "${heading}" appears in order in its file`, () => {
+    const blocks = blocksOf(heading);
     assert.notEqual(blocks.length, 0);
     for (const { file, lines } of blocks) {
       const source = read(file).split("\n");
@@ -34,8 +38,8 @@ for (const guide of ["assistant-database.md", "assistant-fastapi.md", "assistant
     }
   });
 
-  test(`${guide} states the correct line counts`, () => {
-    for (const { prose, file, lines } of blocksOf(guide)) {
+  test(`"${heading}" states the correct line counts`, () => {
+    for (const { prose, file, lines } of blocksOf(heading)) {
       const stated = /\*\*(\d+)\s+lines\*\*/.exec(prose)?.[1];
       const added = lines.filter((line) => /^\+(?!\s*(\/\/|\/\*\*))/.test(line));
       if (stated) assert.equal(Number(stated), added.length, file);

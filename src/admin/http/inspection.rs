@@ -1,4 +1,4 @@
-//! Operator endpoints that query all nodes at once. See `docs/reference/inspection.md`.
+//! Operator endpoints that query all nodes at once. See `docs/reference/http-api.md`.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;

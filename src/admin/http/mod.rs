@@ -5,7 +5,7 @@
 //! request is rejected if it has a query parameter or body that the annotation does not declare.
 //!
 //! Doc comments on handlers and their types are user-facing. They end up in
-//! `docs/api/openapi.json`, `docs/reference/http-endpoints.md` and the client libraries, so run
+//! `docs/api/openapi.json`, and from there in the book and the client libraries, so run
 //! `just generate` after changing them.
 
 mod archive;

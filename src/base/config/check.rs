@@ -72,7 +72,6 @@ impl Config {
             ("threads", self.threads.unwrap_or(1).into(), 1, 1024),
             ("min-members", self.min_members.into(), 1, 1024),
             ("replicas", self.replicas.into(), 1, replicas_max),
-            ("max-user-node-share", shares.node_percent.into(), 1, 100),
             ("max-feed-share", self.webhook.feed_share.into(), 1, 100),
             ("max-user-inbox-share", shares.inbox_percent.into(), 1, 100),
             // An entire inbox or room must fit in one message to another node.
@@ -110,7 +109,6 @@ impl Config {
             ("max-rooms-per-session", room.per_session_max, 1),
             ("max-room-members", room.members_max, 1),
             ("max-rooms-per-user", room.per_user_max, 1),
-            ("max-member-listeners", room.member_listeners_max, 1),
             ("max-inbox-messages", inbox.messages_max, 1),
             ("max-presence-users", limits.presence_users_max, 1),
             ("max-pending-sends", limits.pending_sends_max, 1),
@@ -118,7 +116,6 @@ impl Config {
             ("max-connections-per-address", per_address, 1),
             ("webhook-events", self.webhook.events.len(), events_min),
             ("rebalance-rate", self.rebalance_rate as usize, 1),
-            ("repair-rate", self.repair_rate, 64 * 1024),
             ("locate-rate", limits.locate_rate as usize, 1),
             ("message-rate", limits.message_rate as usize, 1),
             ("message-burst", limits.message_burst as usize, 1),
@@ -145,8 +142,6 @@ impl Config {
         let inbox = &self.inbox;
         let gossip = &self.gossip;
         for (key, time, min) in [
-            ("probe-period", gossip.probe_period, ONE_MS),
-            ("probe-timeout", gossip.probe_timeout, ONE_MS),
             ("suspicion-timeout", gossip.suspicion_timeout, ONE_MS),
             ("handshake-timeout", limits.handshake_timeout, ONE_MS),
             ("heartbeat-interval", limits.heartbeat_interval, ONE_MS),
@@ -177,23 +172,12 @@ impl Config {
         bounded_duration("max-absence", absence, absence_range, "1s to 365d")?;
         let repair_after = self.repair_after.unwrap_or_default();
         bounded_duration("repair-after", repair_after, ..=DAY, "at most 1d")?;
-        let interval = self.compact_interval;
-        let range = Duration::from_secs(10)..=30 * DAY;
-        bounded_duration("compact-interval", interval, range, "10s to 30d")?;
         let leeway_max = Duration::from_secs(300);
         bounded_duration("jwt-leeway", self.users.leeway, ..=leeway_max, "at most 5m")?;
 
-        let period = gossip.probe_period;
-        let timeout = gossip.probe_timeout;
         let suspicion = gossip.suspicion_timeout;
-        let expected = format!("shorter than --probe-period, {}", duration_text(period));
-        bounded_duration("probe-timeout", timeout, ..period, expected)?;
-        let min = 2 * period;
-        let expected = format!(
-            "at least two probe periods, {} with a --probe-period of {}",
-            duration_text(min),
-            duration_text(period)
-        );
+        let min = 2 * gossip.probe_period;
+        let expected = format!("at least two probe periods, {}", duration_text(min));
         bounded_duration("suspicion-timeout", suspicion, min.., expected)?;
         let timeout = limits.request_timeout;
         let min = 2 * limits.request_timeout;

@@ -287,14 +287,6 @@ pub struct Config {
     #[arg(value_name = "WHEN", value_enum, default_value_t, help_heading = REDIRECTS)]
     pub redirect: Redirect,
 
-    /// Format of the `Location` header in a 307 redirect: `scheme-relative` or `absolute`.
-    /// Default: scheme-relative
-    ///
-    /// A scheme-relative URL (`//host:port/...`) works whether the client expects `ws://` or
-    /// `http://`. Some clients require an absolute URL (`ws://host:port/...`).
-    #[arg(value_name = "FORM", value_enum, default_value_t, help_heading = REDIRECTS)]
-    pub redirect_location: RedirectLocation,
-
     /// Maximum time to hand off clients and partitions during a graceful shutdown. Default: 30s
     #[arg(value_name = "TIME", value_parser = parse_duration, default_value = "30s",
           help_heading = REDIRECTS)]
@@ -353,12 +345,6 @@ pub struct Config {
     #[arg(value_name = "TIME", value_parser = parse_duration, help_heading = STORAGE)]
     pub repair_after: Option<Duration>,
 
-    /// Maximum rate at which this node fetches replica data, in bytes per second (at least 65536).
-    /// Default: 67108864
-    #[arg(value_name = "BYTES", value_parser = number::<usize>, default_value_t = 64 * 1024 * 1024,
-          help_heading = STORAGE)]
-    pub repair_rate: usize,
-
     /// Directory in which to persist messages. Default: none (memory only)
     ///
     /// Persisted messages survive a restart of the entire cluster. Each node needs its own
@@ -375,15 +361,6 @@ pub struct Config {
     #[arg(value_name = "WHEN", value_parser = sync, default_value = "100ms",
           help_heading = STORAGE)]
     pub sync: DiskSync,
-
-    /// Maximum time until removed and expired messages are erased from `--data-dir` (10s-30d).
-    /// Default: 1h
-    ///
-    /// Compaction rewrites the files that have changed, which also shrinks them. A shorter interval
-    /// causes more disk writes. To compact immediately, call `POST /v1/compact`.
-    #[arg(value_name = "TIME", value_parser = parse_duration, default_value = "1h",
-          help_heading = STORAGE)]
-    pub compact_interval: Duration,
 
     /// Inbox and memory limits.
     #[command(flatten, next_help_heading = "Inboxes and memory")]
@@ -719,14 +696,10 @@ impl InboxConfig {
 /// Per-user quotas, as percentages (1-100) of the limits in [`InboxConfig`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Args)]
 pub struct Shares {
-    /// Percentage of `--max-node-inbox-bytes` that one user's messages can occupy. Default: 10
-    ///
-    /// When the quota runs low, that user's oldest history is evicted. Once it is filled by unread
-    /// messages and by the latest messages of conversations, the user's sends fail with
-    /// `inbox_full` and are counted in `ringpost_messages_over_share_total`. Backends have no
-    /// quota.
-    #[arg(id = "max_user_node_share", value_name = "PERCENT", value_parser = number::<u8>,
-          default_value_t = 10)]
+    /// Percentage of the node's memory budget that one user's messages can occupy. Backends have no
+    /// quota. Only tests change it.
+    #[doc(hidden)]
+    #[arg(skip = 10_u8)]
     pub node_percent: u8,
 
     /// Percentage of one inbox or room that one user's messages can occupy. Default: 50
@@ -801,16 +774,10 @@ pub struct RoomConfig {
           default_value_t = 2000)]
     pub per_user_max: usize,
 
-    /// Maximum number of (session, conversation) pairs on this node. Default: 4000000
-    ///
-    /// `ringpost_member_listeners` reports the current number. One user can occupy
-    /// `--max-user-node-share` of the limit. Beyond either bound, new sessions of members are
-    /// closed with 1013 and counted in `ringpost_sessions_over_limit_total`.
-    ///
-    /// Existing sessions can exceed the limit by one eighth, after which they are closed with 1013
-    /// when they are added to another room.
-    #[arg(id = "max_member_listeners", value_name = "N", value_parser = number::<usize>,
-          default_value_t = 4_000_000)]
+    /// Maximum number of (session, conversation) pairs on this node, of which one user can have
+    /// [`Shares::node_percent`]. Only tests change it.
+    #[doc(hidden)]
+    #[arg(skip = 4_000_000_usize)]
     pub member_listeners_max: usize,
 
     /// Maximum number of messages retained per conversation. Default: 10000
@@ -969,22 +936,20 @@ pub struct PostgresConfig {
 /// determines the tail: at 500 ms, one of the 330 crashes took more than 5 s to detect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Args)]
 pub struct GossipConfig {
-    /// Interval between health probes, each sent to a random peer. Default: 250ms
-    #[arg(value_name = "TIME", value_parser = parse_duration, default_value = "250ms")]
+    /// Interval between health probes, each sent to a random peer. Only tests change it.
+    #[doc(hidden)]
+    #[arg(skip = Duration::from_millis(250))]
     pub probe_period: Duration,
 
     /// Time to wait for a probe response before asking other nodes to probe the peer.
-    /// Default: 150ms
-    ///
-    /// Must be shorter than `--probe-period`, and should be longer than the slowest round trip
-    /// between nodes.
-    #[arg(value_name = "TIME", value_parser = parse_duration, default_value = "150ms")]
+    #[doc(hidden)]
+    #[arg(skip = Duration::from_millis(150))]
     pub probe_timeout: Duration,
 
     /// How long a suspect node can stay unresponsive before it is marked as down. Default: 1.5s
     ///
-    /// Must be at least twice `--probe-period`. Shorter pauses have no effect. All nodes learn of a
-    /// failure about two probe periods after this timeout.
+    /// Must be at least 500ms. Shorter pauses have no effect. All nodes learn of a failure about
+    /// half a second after this timeout.
     #[arg(value_name = "TIME", value_parser = parse_duration, default_value = "1.5s")]
     pub suspicion_timeout: Duration,
 }
@@ -1196,16 +1161,6 @@ pub enum Redirect {
     Auto,
     /// Serve every client that reaches this node. Use this behind a single load balancer.
     Never,
-}
-
-/// The format of the `Location` header in a 307 redirect.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
-pub enum RedirectLocation {
-    /// `//host:port/...`, which works whether the client expects `ws://` or `http://`.
-    #[default]
-    SchemeRelative,
-    /// `ws://host:port/...`
-    Absolute,
 }
 
 /// What to do when a new session would exceed [`Limits::sessions_per_user_max`].

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use super::check::is_local;
-use super::{Config, NOTHING_PUBLIC, Redirect, RedirectLocation, address, memory};
+use super::{Config, NOTHING_PUBLIC, address, memory};
 
 impl Config {
     /// Returns a warning for each insecure or questionable setting.
@@ -113,10 +113,6 @@ impl Config {
                  bypass per-address limits; list only the addresses of your proxies",
             );
         }
-        if self.redirect == Redirect::Never && self.redirect_location != RedirectLocation::default()
-        {
-            warnings.push("--redirect-location: it has no effect with --redirect never");
-        }
         if self.users.anonymous && self.access.rules.is_none() {
             warnings.push(NOTHING_PUBLIC);
         }
@@ -208,10 +204,6 @@ mod tests {
         });
         assert_no_warnings(|c| c.trusted_proxies = vec!["10.0.0.0/8".parse().unwrap()]);
         assert_warns("\"public\"", |c| c.users.anonymous = true);
-        assert_warns("--redirect-location", |c| {
-            c.redirect = Redirect::Never;
-            c.redirect_location = RedirectLocation::Absolute;
-        });
     }
 
     #[test]

@@ -40,8 +40,7 @@ readings! {
         gauge sessions: u64,
         /// Number of guest sessions on other nodes whose user this node owns.
         gauge guests: usize,
-        /// Number of (session, conversation) pairs on this node. Limited by
-        /// `--max-member-listeners`.
+        /// Number of (session, conversation) pairs on this node. The limit is 4,000,000.
         gauge member_listeners: usize,
         /// Number of streams with a replica on this node.
         gauge streams_held: usize,

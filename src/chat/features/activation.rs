@@ -1,4 +1,4 @@
-//! Loads a passive room back into memory. See `docs/concepts/passivation.md`.
+//! Loads a passive room back into memory. See `docs/internals/passivation.md`.
 //!
 //! [`begin`] issues a ticket, the shell reads the room from the database without holding a lock,
 //! and [`finish`] appends it as one operation. If anything that affects the room has happened in

@@ -1,5 +1,5 @@
 //! Keeps a partition and the archive consistent with each other when either one loses data. See
-//! "When the ring and the database disagree" in `docs/concepts/passivation.md`.
+//! "When the ring and the database disagree" in `docs/internals/passivation.md`.
 //!
 //! A partition uses the archive only after a *sync*, which takes three steps:
 //!

@@ -1,5 +1,5 @@
 //! Edits, deletes, appends and cancels of stored messages. See "Edits, deletes, and appends" in
-//! `docs/concepts/data-model.md`.
+//! `docs/internals/data-model.md`.
 //!
 //! A change is stored as a [step](crate::ChangeStep) in the entry of its *target*, the message it
 //! modifies. It is transferred and dropped with that message, and does not count toward message

@@ -1,4 +1,4 @@
-//! Imports conversations from another system. See "Imports" in `docs/concepts/passivation.md`.
+//! Imports conversations from another system. See "Imports" in `docs/internals/passivation.md`.
 //!
 //! A room's owner takes each [`Portion`] of its lines through these steps, and the archive's
 //! importer does the I/O in between:

@@ -1,4 +1,4 @@
-//! Adds, removes and lists the members of a room. See "Members" in `docs/concepts/data-model.md`.
+//! Adds, removes and lists the members of a room. See "Members" in `docs/internals/data-model.md`.
 //!
 //! A membership is a row of the room, mirrored by an entry in the user's
 //! [room index](super::room_index). The two are usually in different partitions, so a change stays

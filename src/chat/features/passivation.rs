@@ -1,4 +1,4 @@
-//! Moves idle conversations out of memory. See `docs/concepts/passivation.md`.
+//! Moves idle conversations out of memory. See `docs/internals/passivation.md`.
 //!
 //! 1. A sweep finds a room that has been idle for long enough. It appends a [`RoomImage`] to the
 //!    room's feed, behind all of the room's other events.

@@ -1,4 +1,4 @@
-//! Adding and removing reactions. See "Reactions" in `docs/concepts/data-model.md`.
+//! Adding and removing reactions. See "Reactions" in `docs/internals/data-model.md`.
 //!
 //! A reaction is a change, like an edit: it is stored as a step on its target and compacted later,
 //! once all nodes have it or after 5 s at the latest. Reaction steps are kept separate from text

@@ -1,4 +1,4 @@
-//! The values that tie a partition to the archive. See `docs/concepts/passivation.md`.
+//! The values that tie a partition to the archive. See `docs/internals/passivation.md`.
 
 use ringpost_base::id::{StreamKey, UserId};
 use ringpost_base::rpc::safe_integer;

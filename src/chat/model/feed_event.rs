@@ -1,4 +1,4 @@
-//! Feed events and their consumers. See "The event feed" in `docs/concepts/data-model.md`.
+//! Feed events and their consumers. See "The event feed" in `docs/internals/data-model.md`.
 
 use std::sync::Arc;
 

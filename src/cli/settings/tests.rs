@@ -96,7 +96,7 @@ fn inbox_settings_come_from_flags_and_the_file() {
         &format!("{MINIMAL_FLAGS} --replicas 3 --inbox-age 30d --max-inbox-messages 7"),
         "replicas = 2\nmin_copies = 2\nmax_inbox_bytes = 70000\ndedupe_window = '30m'\n\
          max_dedupe_ids = 9\nmax_node_inbox_bytes = 80000\nmax_pending_sends = 5\n\
-         max_user_node_share = 1\nmax_user_inbox_share = 2",
+         max_user_inbox_share = 2",
     )
     .unwrap();
     assert_eq!(config.replicas, 3);
@@ -109,7 +109,7 @@ fn inbox_settings_come_from_flags_and_the_file() {
         dedupe_ids_max: 9,
         node_bytes_max: 80_000,
         shares: Shares {
-            node_percent: 1,
+            node_percent: 10,
             inbox_percent: 2,
         },
     };
@@ -183,11 +183,6 @@ fn an_error_is_one_line_with_the_key_the_value_and_a_hint() {
         ),
         (
             MINIMAL_FLAGS,
-            "redirect_location = '//'",
-            "--redirect-location = //|absolute",
-        ),
-        (
-            MINIMAL_FLAGS,
             "log_format = 'xml'",
             "--log-format = xml|text or json",
         ),
@@ -242,8 +237,8 @@ fn assert_one_line_error(line: &str, toml: &str, words: &str) {
 #[test]
 fn the_printed_configuration_round_trips() {
     let line = format!(
-        "{MINIMAL_FLAGS} --seeds a:1,b:2 --advertise-url wss://n1 --probe-timeout 0.2 --log-format json \
-         --redirect-location absolute --drain-timeout 0 --inbox-age 36h"
+        "{MINIMAL_FLAGS} --seeds a:1,b:2 --advertise-url wss://n1 --access-timeout 0.2 --log-format json \
+         --compression auto --drain-timeout 0 --inbox-age 36h"
     );
     let values = |settings: Settings| -> toml::Table { settings.to_toml().parse().unwrap() };
     let first = values(load(&line, "").unwrap().1);

@@ -156,7 +156,7 @@ fn successor<'a>(
     let is_temp_replica = |candidate: &Candidate<'_>| entry.lists(candidate.owner.incarnation);
     // Without a live in-sync replica, we can only elect an owner to rebuild the partition. We do so
     // if no in-sync replica can ever return, or if a temporary replica is up. Otherwise the
-    // partition stays unavailable (rule 9 in `docs/concepts/replication.md`).
+    // partition stays unavailable (rule 9 in `docs/internals/replication.md`).
     let may_rebuild = || {
         entry.in_sync().all(|replica| is_gone(replica.incarnation))
             || candidates.clone().any(is_temp_replica)

@@ -388,7 +388,7 @@ fn apply_change(
             }
             // A temporary replica holds only recent operations, so a rebuild would need the older
             // ones from elsewhere. While there is one, we therefore remember the replicas that used
-            // to be in sync (rule 8 in `docs/concepts/replication.md`).
+            // to be in sync (rule 8 in `docs/internals/replication.md`).
             let has_temp_replica = new.temp_replicas().next().is_some();
             let mut former = old.former.clone();
             former.extend(old.in_sync().map(ListedReplica::to_former));
@@ -408,7 +408,7 @@ fn apply_change(
             // replicas are gone, their leases have expired, and no missing directory could hold
             // more data. A lossless rebuild requires either a new partition or a surviving
             // temporary replica, which holds the latest operations. See rules 9 to 11 in
-            // `docs/concepts/replication.md`.
+            // `docs/internals/replication.md`.
             let is_allowed = if *is_loss {
                 old.in_sync().all(|replica| map.is_gone(replica))
                     && !map.awaits_leases

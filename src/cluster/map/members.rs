@@ -241,7 +241,7 @@ pub(super) fn join(map: &mut PartitionMap, join: &Join) -> Option<MapMemberChang
         Some(before) => {
             // If the new process holds the old one's address or directory, the old one must have
             // stopped. Otherwise it may still be serving elsewhere, so unclean recovery has to wait
-            // for its lease to expire (rule 11 in `docs/concepts/replication.md`).
+            // for its lease to expire (rule 11 in `docs/internals/replication.md`).
             if !join.resources.excludes(&before.resources) {
                 map.awaits_leases = Some(index);
             }
@@ -294,7 +294,7 @@ pub(super) fn remove(
     let gone = member_at_version(map, node, version)?.incarnation;
     // A member that did not remove itself may only be paused or cut off, and may still be serving.
     // Unclean recovery has to wait for its lease to expire (rule 11 in
-    // `docs/concepts/replication.md`).
+    // `docs/internals/replication.md`).
     if reason != Removal::Drained {
         map.awaits_leases = Some(map.stamp.index);
     } else if !map.continues_without(node) || map.entries.lists(gone) {

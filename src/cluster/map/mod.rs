@@ -11,7 +11,7 @@
 //!
 //! The map refers to nodes by [`Incarnation`] rather than by ID, because a node can restart with
 //! less data than it acknowledged. An incarnation is *gone* once it has been replaced or removed.
-//! `docs/concepts/replication.md` specifies the full protocol.
+//! `docs/internals/replication.md` specifies the full protocol.
 //!
 //! - `members` and `entries` apply the records for members and for partitions.
 //! - `registration` decides which records a process submits about itself.

@@ -273,7 +273,7 @@ impl Router {
             catch_up_budget: limits.catch_up,
             catch_up_queue: Opaque::default(),
             fan_out_queue: FanOutQueue::default(),
-            transfers: Mutex::new(Transfers::new(node.repair_rate)),
+            transfers: Mutex::new(Transfers::new(ringpost_replication::REPAIR_RATE)),
             deferred_replies: Mutex::default(),
             cluster: Cluster::new(view, &config, clock.clone(), Arc::clone(&counters)),
             sessions: Opaque::new(sessions),

@@ -1,5 +1,5 @@
 //! Conversations: room members, their read positions, and each user's room index. See "Members" in
-//! `docs/concepts/data-model.md` for the semantics.
+//! `docs/internals/data-model.md` for the semantics.
 //!
 //! The logic that runs on a stream's owner is in [`ringpost_chat::features`], as
 //! [commands](ringpost_chat::Command). This subsystem gets commands to their owners, and combines

@@ -1,4 +1,4 @@
-//! Enforces `--max-member-listeners`, both per node and as a per-user quota.
+//! Limits member listeners, both per node and as a per-user quota.
 //!
 //! A *member listener* is a session that listens to a room because its user is, or may be, a
 //! member.
@@ -17,9 +17,9 @@ const RESERVE: usize = 8;
 /// The limit that stops a session from listening to more rooms. The client may reconnect later.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum MemberLimit {
-    #[error("this node has reached --max-member-listeners")]
+    #[error("this node has reached its limit of member listeners")]
     Node,
-    #[error("this user has reached the per-user quota of --max-member-listeners")]
+    #[error("this user has reached the per-user quota of member listeners")]
     UserQuota,
     #[error("this user's sessions are entering rooms faster than the CPU budget allows")]
     Work,

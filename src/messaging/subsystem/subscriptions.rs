@@ -67,7 +67,7 @@ pub struct Subscriptions {
     /// Rooms that the session has joined or is joining.
     rooms: Set<RoomName>,
     /// Rooms that the session listens to because its user is a member. Bounded by
-    /// `--max-member-listeners`. An entry changes only while the room's shard is locked.
+    /// `member_listeners_max`. An entry changes only while the room's shard is locked.
     memberships: Map<RoomName, Membership>,
     /// Allocated on first use to save memory.
     conversations: Option<Box<Conversations>>,

@@ -5,7 +5,6 @@
 
 use hyper::HeaderMap;
 use hyper::header::ORIGIN;
-use ringpost_base::config::RedirectLocation;
 use ringpost_base::id::{NodeId, UserId};
 use ringpost_base::util::json::to_vec;
 use serde::Serialize;
@@ -45,14 +44,11 @@ pub fn target_url(advertised_url: &str, onward_query: &str) -> String {
     format!("{}/ws?{onward_query}", advertised_url.trim_end_matches('/'))
 }
 
-/// Formats a `ws` or `wss` URL as a `Location` header value, in the configured form.
-pub fn location(url: &str, form: RedirectLocation) -> String {
-    if form == RedirectLocation::SchemeRelative
-        && let Some(relative) = url.strip_prefix("ws:").or_else(|| url.strip_prefix("wss:"))
-    {
-        return relative.to_owned();
-    }
-    url.to_owned()
+/// Formats a `ws` or `wss` URL as a `Location` header value. It has no scheme, so it works whether
+/// the client expects `ws://` or `http://`.
+pub fn location(url: &str) -> &str {
+    let relative = url.strip_prefix("ws:").or_else(|| url.strip_prefix("wss:"));
+    relative.unwrap_or(url)
 }
 
 /// Returns the JSON body of an HTTP redirect.
@@ -130,11 +126,9 @@ mod tests {
     }
 
     #[test]
-    fn locations_have_no_scheme_by_default() {
-        use RedirectLocation::{Absolute, SchemeRelative};
-        assert_eq!(location("ws://h:1/ws?a", SchemeRelative), "//h:1/ws?a");
-        assert_eq!(location("wss://h/ws?a", SchemeRelative), "//h/ws?a");
-        assert_eq!(location("wss://h/ws?a", Absolute), "wss://h/ws?a");
+    fn locations_have_no_scheme() {
+        assert_eq!(location("ws://h:1/ws?a"), "//h:1/ws?a");
+        assert_eq!(location("wss://h/ws?a"), "//h/ws?a");
     }
 
     #[test]
@@ -158,8 +152,7 @@ mod tests {
     proptest! {
         #[test]
         fn location_is_a_suffix_of_the_url(url in any::<String>()) {
-            prop_assert!(url.ends_with(&location(&url, RedirectLocation::SchemeRelative)));
-            prop_assert_eq!(location(&url, RedirectLocation::Absolute), url);
+            prop_assert!(url.ends_with(location(&url)));
         }
     }
 }

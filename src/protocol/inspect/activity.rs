@@ -1,5 +1,5 @@
 //! Activity records, each of which describes one event in the life of a message or session. See
-//! `docs/reference/inspection.md` for their JSON format.
+//! `docs/reference/http-api.md` for their JSON format.
 
 use ringpost_base::error::ErrorCode;
 use ringpost_base::id::{NodeId, SessionId, StreamKey, UserId};

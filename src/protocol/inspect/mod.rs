@@ -1,6 +1,6 @@
 //! The data that operators use to debug a user or room, and the bounded buffers that hold it.
 //!
-//! The user or room being inspected is called the *subject*. See `docs/reference/inspection.md` for
+//! The user or room being inspected is called the *subject*. See `docs/reference/http-api.md` for
 //! the endpoints built on this module.
 //!
 //! - `activity` defines the record of a single message or session event.

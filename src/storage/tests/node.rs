@@ -25,7 +25,7 @@ use crate::disk::{Disk, Settings, Source};
 use crate::error::FORMAT;
 use crate::recovery::{self, LossReason};
 
-/// The test node's `--compact-interval`: the time within which removed data must leave the disk.
+/// The test node's `compact_interval`: the time within which removed data must leave the disk.
 pub const INTERVAL: Duration = Duration::from_secs(100);
 
 /// A temporary directory that is deleted on drop.

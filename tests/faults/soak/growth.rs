@@ -100,7 +100,7 @@ pub fn compare(samples: &[Sample], faults: &[Fault], duration: Duration) -> Vec<
     all
 }
 
-/// Returns the first disk usage, in MiB, that exceeds what docs/operations/data-directory.md tells
+/// Returns the first disk usage, in MiB, that exceeds what docs/operations/backup.md tells
 /// operators to plan for.
 pub fn disk_overrun(samples: &[Sample]) -> Option<f64> {
     samples.iter().find_map(|sample| {

@@ -5,7 +5,6 @@ use std::net::SocketAddr;
 use hyper::header::{HeaderName, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method, Request, Uri, Version};
-use ringpost::config::RedirectLocation;
 use ringpost_protocol::client::query::Query;
 use ringpost_protocol::client::redirect;
 use ringpost_protocol::websocket::handshake::{
@@ -94,11 +93,9 @@ fn check_query(raw: &str, headers: &HeaderMap) {
             Some("n2.example:7002")
         );
         assert_eq!(uri.path(), "/base/ws");
-        for form in [RedirectLocation::SchemeRelative, RedirectLocation::Absolute] {
-            let location = redirect::location(&url, form);
-            assert!(HeaderValue::from_str(&location).is_ok());
-            assert!(location.contains("//n2.example:7002/base/ws?"));
-        }
+        let location = redirect::location(&url);
+        assert!(HeaderValue::from_str(location).is_ok());
+        assert!(location.contains("//n2.example:7002/base/ws?"));
     }
     match parsed {
         Ok(query) => {

@@ -1,4 +1,4 @@
-//! Stateright models of the protocol in `docs/concepts/replication.md`.
+//! Stateright models of the protocol in `docs/internals/replication.md`.
 //!
 //! The model checker visits every state that a small cluster can reach, under every ordering of
 //! events, and checks the invariants in each state. The models have no clocks: anything that a

@@ -1,10 +1,11 @@
 //! Runs the shell commands in the docs, in order, and checks their output.
 
-use std::fs;
 use std::net::SocketAddr;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use ringpost_testkit::http;
+use ringpost_testkit::node::built_binary;
 use ringpost_testkit::wait::{TIMEOUT, wait_until};
 use ringpost_testkit::{Cluster, View};
 
@@ -58,11 +59,21 @@ fn steps(block: &Block) -> Vec<Step> {
     steps
 }
 
-/// Runs every block in the given pages, except those marked `no-test`, in one shared directory.
+/// Returns the blocks of a page, or of one level-2 section if `name` is `page.md#anchor`.
+fn selected_blocks(name: &str) -> Vec<Block> {
+    let (page, section) = name.split_once('#').unwrap_or((name, ""));
+    let mut blocks = read(page).blocks;
+    blocks.retain(|block| section.is_empty() || block.section == section);
+    assert!(!blocks.is_empty(), "{name} selects no block");
+    blocks
+}
+
+/// Runs every block in the given pages or sections, except those marked `no-test`, in one shared
+/// directory.
 fn run(names: &[&str], cluster: Cluster) {
     let mut sandbox = Sandbox::new(cluster);
     let mut started = Vec::new();
-    for block in names.iter().flat_map(|name| read(name).blocks) {
+    for block in names.iter().copied().flat_map(selected_blocks) {
         if block.has("no-test") {
             continue;
         }
@@ -75,7 +86,7 @@ fn run(names: &[&str], cluster: Cluster) {
                 let command = step.command.trim_end();
                 println!("{}, line {}: {command}", block.document, block.line);
                 if Sandbox::can_run(&step.command) {
-                    let step = with_pids(&sandbox, &started, step);
+                    let step = with_cluster_ip(&sandbox, with_pids(&sandbox, &started, step));
                     run_step(&mut sandbox, &block, &step);
                     let ids = ids_started(&step.command);
                     settle(&sandbox, &ids);
@@ -111,15 +122,10 @@ fn run_step(sandbox: &mut Sandbox, block: &Block, step: &Step) {
     loop {
         expect(&mut running, &context, |running| running.status().is_some());
         let status = running.status().expect("an exit status");
-        assert!(
-            status.success(),
-            "{context} {status}:\n{}",
-            running.output()
-        );
-        if output_matches(&running.output(), &expected)
-            || !is_read_only(&step.command)
-            || Instant::now() > deadline
-        {
+        let output = running.output();
+        let is_match = status.success() && output_matches(&output, &expected);
+        if is_match || !is_read_only(&step.command) || Instant::now() > deadline {
+            assert!(status.success(), "{context} {status}:\n{output}");
             break;
         }
         running = sandbox.start(&step.command);
@@ -132,9 +138,10 @@ fn run_step(sandbox: &mut Sandbox, block: &Block, step: &Step) {
 
 /// Returns whether a command is read-only, and can therefore be retried until its output matches.
 ///
-/// Retries are needed because a client that just disconnected may still be listed, and a busy
-/// machine can briefly make a node suspect.
+/// Retries are needed because a background job may not be listening yet, a client that just
+/// disconnected may still be listed, and a busy machine can briefly make a node suspect.
 fn is_read_only(command: &str) -> bool {
+    let command = command.trim_start_matches("CURL_CA_BUNDLE=tls.crt ");
     let mutates = [" -d ", " -X "].iter().any(|flag| command.contains(flag));
     command.starts_with("ringpost status ") || command.starts_with("curl ") && !mutates
 }
@@ -153,6 +160,17 @@ fn with_pids(sandbox: &Sandbox, started: &[String], mut step: Step) -> Step {
             let pid = sandbox.pid_of(id).expect("the node runs");
             step.command = step.command.replace(&name, &format!("{pid}\n"));
         }
+    }
+    step
+}
+
+/// Substitutes the cluster's IP address where a command gives it without a port: in a certificate,
+/// and as the address that Python's file server binds.
+fn with_cluster_ip(sandbox: &Sandbox, mut step: Step) -> Step {
+    for prefix in ["IP:", " -b "] {
+        let documented = format!("{prefix}127.0.0.1");
+        let real = format!("{prefix}{}", sandbox.cluster.ip);
+        step.command = step.command.replace(&documented, &real);
     }
     step
 }
@@ -199,14 +217,20 @@ fn settle(sandbox: &Sandbox, ids: &[String]) {
     }
 }
 
-/// Returns a node's view of the cluster. Authenticates with the first key in `api-keys` if the page
-/// has created that file.
+/// Returns a node's view of the cluster. If the page has created `tls.crt`, connects with TLS and
+/// authenticates with the first key in `api-keys`.
 fn view_of(sandbox: &Sandbox, admin: SocketAddr) -> Option<View> {
-    let keys = fs::read_to_string(sandbox.path("api-keys")).unwrap_or_default();
-    let bearer = keys.lines().next().map(|key| format!("Bearer {key}"));
-    let header = bearer.as_deref().map(|bearer| ("Authorization", bearer));
-    let response = http::get_with(admin, "/v1/cluster", header.as_slice()).ok()?;
-    (response.status == 200).then(|| View(response.json()))
+    let certificate = sandbox.path("tls.crt");
+    if !certificate.exists() {
+        let response = http::get(admin, "/v1/cluster").ok()?;
+        return (response.status == 200).then(|| View(response.json()));
+    }
+    let mut status = Command::new(built_binary());
+    status.args(["status", "--json", "--node", &format!("https://{admin}")]);
+    status.arg("--ca").arg(certificate);
+    status.arg("--api-key-file").arg(sandbox.path("api-keys"));
+    let output = status.output().expect("the binary starts");
+    serde_json::from_slice(&output.stdout).ok().map(View)
 }
 
 /// Waits until the first node marks a killed node as down, which the docs say takes a few seconds.
@@ -231,12 +255,11 @@ fn run_standalone(name: &str) {
     run(&[name], Cluster::reserve(4));
 }
 
-/// Runs a runbook against the practice cluster from `docs/operations/overview.md`.
-fn run_runbook(runbook: &str) {
-    run(
-        &["docs/operations/overview.md", runbook],
-        Cluster::reserve(4),
-    );
+/// Runs runbooks in order against a fresh practice cluster.
+fn run_runbooks(runbooks: &[&str]) {
+    let mut names = vec!["docs/operations/maintenance.md#start-a-practice-cluster"];
+    names.extend_from_slice(runbooks);
+    run(&names, Cluster::reserve(4));
 }
 
 /// Runs a page that expects three running nodes. The users in it must have the same owner in debug
@@ -246,8 +269,16 @@ fn run_with_three_nodes(name: &str) {
 }
 
 #[test]
-fn readme_commands_work() {
-    run_standalone("README.md");
+fn readme_proxy_commands_work() {
+    // The later commands depend on the Python servers, so skip all of them or none.
+    if Sandbox::can_run("python3") {
+        run_standalone("README.md#put-your-own-server-on-the-ring");
+    }
+}
+
+#[test]
+fn readme_messaging_commands_work() {
+    run_standalone("README.md#use-the-built-in-messaging");
 }
 
 #[test]
@@ -269,39 +300,42 @@ fn client_guide_commands_work() {
 fn deploy_and_secret_rotation_runbooks_work() {
     let runbooks = [
         "docs/operations/deploy.md",
-        "docs/operations/secret-rotation.md",
+        "docs/operations/maintenance.md#rotate-secrets-and-certificates",
     ];
     run(&runbooks, Cluster::reserve(3));
 }
 
 #[test]
 fn sizing_runbook_works() {
-    run_runbook("docs/operations/sizing.md");
+    run_runbooks(&["docs/operations/sizing.md"]);
 }
 
 #[test]
 fn upgrade_runbook_works() {
-    run_runbook("docs/operations/upgrade.md");
+    run_runbooks(&["docs/operations/maintenance.md#perform-a-rolling-restart"]);
 }
 
 #[test]
 fn scaling_runbook_works() {
-    run_runbook("docs/operations/scaling.md");
+    run_runbooks(&[
+        "docs/operations/maintenance.md#add-a-node",
+        "docs/operations/maintenance.md#remove-a-node",
+    ]);
 }
 
 #[test]
 fn node_failure_runbook_works() {
-    run_runbook("docs/operations/node-failure.md");
+    run_runbooks(&["docs/operations/recovery.md"]);
 }
 
 #[test]
 fn backup_runbook_works() {
-    run_runbook("docs/operations/backup.md");
+    run_runbooks(&["docs/operations/backup.md"]);
 }
 
 #[test]
 fn alert_response_runbook_works() {
-    run_runbook("docs/operations/alert-response.md");
+    run_runbooks(&["docs/operations/monitoring.md#respond-to-an-alert"]);
 }
 
 #[test]
@@ -317,7 +351,7 @@ fn backend_guide_commands_work() {
 fn api_reference_commands_work() {
     let references = [
         "docs/reference/http-api.md",
-        "docs/reference/centrifugo-api.md",
+        "docs/guides/centrifugo.md#server-api",
     ];
     run(&references, Cluster::of(3, &[]));
 }
@@ -329,7 +363,7 @@ fn conversations_guide_commands_work() {
 
 #[test]
 fn centrifugo_client_guide_commands_work() {
-    run_standalone("docs/guides/centrifugo-clients.md");
+    run_standalone("docs/guides/centrifugo.md#work-with-conversations");
 }
 
 #[test]
@@ -345,11 +379,9 @@ fn commands_in_other_pages_work() {
     for name in [
         "docs/reference/configuration.md",
         "docs/reference/access-rules.md",
-        "docs/guides/rust-library.md",
-        "docs/operations/benchmarks.md",
         "docs/guides/authentication.md",
         "docs/reference/cli.md",
-        "docs/operations/inspecting.md",
+        "docs/operations/monitoring.md#inspect-users-and-rooms",
     ] {
         run_with_three_nodes(name);
     }

@@ -20,6 +20,8 @@ pub struct Block {
     pub document: String,
     /// The 1-based line number of the opening fence.
     pub line: usize,
+    /// The anchor of the level-2 heading above the block. Empty before the first such heading.
+    pub section: String,
     pub language: String,
     words: Vec<String>,
     pub text: String,
@@ -61,6 +63,7 @@ pub fn documents() -> Vec<Document> {
         "docs/getting-started",
         "docs/guides",
         "docs/concepts",
+        "docs/internals",
         "docs/operations",
         "docs/reference",
     ];
@@ -81,6 +84,7 @@ pub fn read(name: &str) -> Document {
     let text = fs::read_to_string(root().join(name)).unwrap_or_else(|e| panic!("{name}: {e}"));
     let mut blocks = Vec::new();
     let mut anchors = BTreeSet::new();
+    let mut section = String::new();
     let mut open: Option<Block> = None;
     for (index, line) in text.lines().enumerate() {
         let fence = line.trim_start().strip_prefix("```");
@@ -93,9 +97,13 @@ pub fn read(name: &str) -> Document {
                 block.text.push_str(line);
                 block.text.push('\n');
             }
-            (None, Some(info)) => open = Some(open_block(name, index + 1, info)),
+            (None, Some(info)) => open = Some(open_block(name, index + 1, &section, info)),
             (None, None) if line.starts_with('#') => {
-                anchor(&mut anchors, line.trim_start_matches('#').trim());
+                let heading = anchor(&anchors, line.trim_start_matches('#').trim());
+                if line.starts_with("## ") {
+                    section.clone_from(&heading);
+                }
+                anchors.insert(heading);
             }
             (None, None) => {}
         }
@@ -110,20 +118,21 @@ pub fn read(name: &str) -> Document {
     }
 }
 
-fn open_block(document: &str, line: usize, info: &str) -> Block {
+fn open_block(document: &str, line: usize, section: &str, info: &str) -> Block {
     let mut words = info.split_whitespace().map(ToOwned::to_owned);
     Block {
         document: document.to_owned(),
         line,
+        section: section.to_owned(),
         language: words.next().unwrap_or_default(),
         words: words.collect(),
         text: String::new(),
     }
 }
 
-/// Adds a heading's anchor, following GitHub's rules: lowercase it, turn spaces into `-`, drop
-/// other punctuation, and number duplicates.
-fn anchor(anchors: &mut BTreeSet<String>, heading: &str) {
+/// Returns a heading's anchor, following GitHub's rules: lowercase it, turn spaces into `-`, drop
+/// other punctuation, and number it if it is already in `anchors`.
+fn anchor(anchors: &BTreeSet<String>, heading: &str) -> String {
     let kept = |c: char| c.is_alphanumeric() || c == '-' || c == '_';
     let slug: String = heading
         .to_lowercase()
@@ -140,5 +149,5 @@ fn anchor(anchors: &mut BTreeSet<String>, heading: &str) {
     let free = std::iter::once(slug.clone())
         .chain(numbered)
         .find(|name| !anchors.contains(name));
-    anchors.extend(free);
+    free.expect("some number is unused")
 }

@@ -69,8 +69,12 @@ impl Sandbox {
         let mut text = text.to_owned();
         for (index, node) in (1..).zip(&self.cluster.nodes) {
             for (kind, address) in [(0, node.listen), (1, node.peer), (2, node.admin)] {
-                let documented = format!("127.0.0.1:{}", 7000 + 100 * kind + index);
+                let port = 7000 + 100 * kind + index;
+                let documented = format!("127.0.0.1:{port}");
                 text = text.replace(&documented, &address.to_string());
+                let [documented, real] =
+                    [port, address.port()].map(|port| format!("http.server {port}"));
+                text = text.replace(&documented, &real);
             }
         }
         text

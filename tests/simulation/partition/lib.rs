@@ -2,7 +2,7 @@
 //!
 //! The partition state machines, the partition map and the coordinator are the production code.
 //! Links, disks, gossip and clients are simulated, and Raft is replaced by a model of a replicated
-//! log. A seed determines the whole run. Rule numbers refer to `docs/concepts/replication.md`.
+//! log. A seed determines the whole run. Rule numbers refer to `docs/internals/replication.md`.
 //!
 //! A [`Workload`] supplies the replicated state, its requests and its reference model. This crate's
 //! tests use the key-value store in `kv/`, and `../partition_chat/` uses the chat state.

@@ -126,18 +126,12 @@ fn unauthenticated_addresses_need_insecure_peers_or_loopback() {
 }
 
 #[test]
-fn failure_detector_timeouts_must_be_consistent() {
+fn the_suspicion_timeout_spans_two_probes() {
     let ms = Duration::from_millis;
-    assert_rejected("probe-timeout", "--probe-period", |config| {
-        config.gossip.probe_timeout = ms(250);
-    });
     assert_rejected("suspicion-timeout", "two probe periods, 500ms", |config| {
         config.gossip.suspicion_timeout = ms(499);
     });
     assert_accepted(|config| config.gossip.suspicion_timeout = ms(500));
-    assert_rejected("probe-period", "1ms", |config| {
-        config.gossip.probe_period = Duration::ZERO;
-    });
 }
 
 #[test]
@@ -177,9 +171,6 @@ fn an_inbox_fits_one_message_and_a_node_fits_one_inbox() {
     });
     assert_rejected("max-inbox-bytes", "--max-message-bytes, 65536", |config| {
         config.inbox.bytes_max = 65535;
-    });
-    assert_rejected("max-user-node-share", "1 to 100", |config| {
-        config.inbox.shares.node_percent = 0;
     });
     assert_rejected("max-user-inbox-share", "1 to 100", |config| {
         config.inbox.shares.inbox_percent = 101;

@@ -141,13 +141,6 @@ rules! {
             of Above("ringpost_missing_directories", 0.0),
             "{node} reports a missing data directory",
             "A node restarted on an empty or stale directory, and the cluster needs the original.";
-        RingpostLossAccepted: warning after 0 min of Above("ringpost_recent_accepted_losses", 0.0),
-            "{node} reports that an operator accepted data loss",
-            "A node or data directory was removed with --accept-loss or --force in the last hour.";
-        RingpostMembersSuspect: warning after 5 min
-            of IncreasedInCluster("ringpost_suspicions_total", 2),
-            "Some nodes keep missing their health probes",
-            "A node is overloaded or paused, or the network is dropping packets.";
         RingpostLinkDown: warning after 1 min of Compound(
             "ringpost_links_connected < ringpost_members_alive + ringpost_members_suspect - 1",
             link_down
@@ -155,26 +148,10 @@ rules! {
             "{node} has no link to another live node",
             "Gossip still reaches the peer, but the connection for messages is failing, both \
              directly and through relays.";
-        RingpostLinkRelayed: warning after 5 min of Above("ringpost_links_relayed", 0.0),
-            "{node} can reach a peer only through a relay",
-            "Messages are being delivered, but the direct connection between two nodes is failing.";
         RingpostUnderReplicated: critical after 2 min
             of Above("ringpost_streams_under_replicated", 0.0),
             "{value} inboxes and rooms on {node} are under-replicated",
             "If the node fails now, accepted messages may be lost.";
-        RingpostHoldersPassedOver: warning after 0 min
-            of Increased("ringpost_holders_passed_over_total", 10),
-            "{node} bypassed a slow replica",
-            "The replica is up but did not acknowledge writes in time. A temporary replica has \
-             taken its place.";
-        RingpostPeersRefused: warning after 10 min of Compound(
-            "increase(ringpost_peers_refused_total[5m]) \
-                + increase(ringpost_peer_tls_errors_total[5m]) > 0",
-            peers_rejected
-        ),
-            "{node} is rejecting peer connections",
-            "The caller has a mismatched cluster name, secret or certificate, or is not a \
-             Ringpost node.";
         RingpostVersionsDiffer: info after 60 min
             of InDashboard("count by (job) (count by (job, version) (ringpost_build_info)) > 1"),
             "Nodes in {cluster} are running different versions",
@@ -197,26 +174,10 @@ rules! {
         ),
             "Messages {path} are slow: p99 latency is over {duration}",
             "The nodes or the network between them are overloaded, or a replica is slow.";
-        RingpostReplicationSlow: warning after 10 min of Compound(
-            "histogram_quantile(0.99, \
-                sum by (job, instance, le) (rate(ringpost_replication_seconds_bucket[5m]))) > 0.25",
-            replication_slow
-        ),
-            "Replication from {node} is slow: p99 latency is over {duration}",
-            "Every stored message waits for its replicas, so receipts are also delayed.";
-        RingpostPeerQueueFull: warning after 5 min
-            of Increased("ringpost_peer_queue_full_total", 2),
-            "The queue from {node} to a peer is full",
-            "Further messages are rejected or delayed. The peer or the network path to it is too \
-             slow.";
         RingpostInboxesFull: warning after 10 min
             of IncreasedInCluster("ringpost_messages_inbox_full_total", 5),
             "Messages are being rejected because inboxes are full",
             "Users are offline, or their clients are not acknowledging messages.";
-        RingpostMessagesExpire: info after 60 min
-            of IncreasedInCluster("ringpost_expired_total", 30),
-            "Stored messages are expiring unread",
-            "Recipients did not acknowledge the messages within --inbox-age, so they were dropped.";
         RingpostWebhooksDropped: warning after 0 min
             of Increased("ringpost_webhook_dropped_total", 10),
             "{node} has dropped webhook events",
@@ -236,18 +197,6 @@ rules! {
         RingpostOverloaded: warning after 5 min of Increased("ringpost_requests_shed_total", 2),
             "{node} is shedding requests because the cluster is overloaded",
             "Add nodes or CPUs, or look for a slow disk. The node's log identifies the slow owner.";
-        RingpostSlowReaders: warning after 10 min
-            of Compound("rate(ringpost_slow_readers_total[5m]) > 0.1", slow_readers),
-            "{node} is disconnecting slow clients",
-            "The clients or their networks cannot keep up with incoming messages.";
-        RingpostManyUnauthorized: warning after 10 min of Compound(
-            "rate(ringpost_unauthorized_total[5m]) > 0.2 * rate(ringpost_connections_total[5m]) \
-                and rate(ringpost_unauthorized_total[5m]) > 1",
-            many_unauthorized
-        ),
-            "{node} is rejecting many tokens",
-            "A key was rotated on only one side, clocks are skewed, or an attacker is guessing \
-             tokens.";
         RingpostKeyReloadFailed: warning after 1 min of Above("ringpost_key_files_unusable", 0.0),
             "{node} cannot reload keys or certificates",
             "The node is still using the previous ones, which may expire soon.";
@@ -289,23 +238,10 @@ rules! {
             of Increased("ringpost_connection_panics_total", 10),
             "A panic ended a connection on {node}",
             "This is a bug in Ringpost. The node keeps running.";
-        RingpostLogLinesDropped: warning after 0 min
-            of Increased("ringpost_log_lines_dropped_total", 10),
-            "{node} is dropping log lines",
-            "The node's standard error is closed or is being read too slowly.";
         RingpostBackendUnanswered: critical after 5 min
             of Increased("ringpost_access_unanswered_total", 2),
             "The backend at --access-url is not responding to {node}",
             "Client requests that depend on a callback are failing.";
-        RingpostRecordsRefused: warning after 10 min
-            of Increased("ringpost_records_refused_total", 5),
-            "{node} is rejecting gossip about another node",
-            "The other node advertises an invalid address, has a skewed clock, or is sending \
-             invalid gossip.";
-        RingpostRoomMessagesDropped: warning after 10 min
-            of Increased("ringpost_room_messages_dropped_total", 2),
-            "{node} is dropping transient room messages",
-            "A room is receiving messages faster than this node can fan them out.";
         RingpostPostgresFailing: warning after 3 min
             of Increased("ringpost_postgres_errors_total", 2),
             "PostgreSQL operations are failing on {node}",
@@ -336,10 +272,6 @@ rules! {
         RingpostFeedGap: warning after 0 min of Increased("ringpost_feed_dropped_total", 10),
             "{node} has dropped events from the event feed",
             "The webhook or the archive will never receive these events.";
-        RingpostArchiveUnanswered: warning after 3 min
-            of Increased("ringpost_archive_unanswered_total", 2),
-            "Archive reads are timing out on {node}",
-            "Clients cannot fetch or change archived messages.";
         RingpostOutboxLags: warning after 2 min
             of Above("ringpost_postgres_outbox_lag_seconds", 60.0),
             "The outbox is behind: a message has waited {duration}",
@@ -370,11 +302,6 @@ fn link_down(query: &mut Query) -> Option<Finding> {
     above(live - 1.0, query.value("ringpost_links_connected"))
 }
 
-fn peers_rejected(query: &mut Query) -> Option<Finding> {
-    let rejected = query.rate("ringpost_peers_refused_total");
-    above(rejected + query.rate("ringpost_peer_tls_errors_total"), 0.0)
-}
-
 fn messages_fail(query: &mut Query) -> Option<Finding> {
     let failed = query.rate("ringpost_unreachable_total") + query.rate("ringpost_unknown_total");
     let receipts = query.bucket_rates("ringpost_receipt_seconds", None);
@@ -389,23 +316,9 @@ fn delivery_slow(query: &mut Query) -> Option<Finding> {
     paths.into_iter().find(|finding| finding.value >= 0.5)
 }
 
-fn replication_slow(query: &mut Query) -> Option<Finding> {
-    let value = query.p99("ringpost_replication_seconds", None);
-    (value >= 0.25).then_some(Finding { value, path: "" })
-}
-
 fn webhooks_stuck(query: &mut Query) -> Option<Finding> {
     let sent = query.increase("ringpost_webhook_sent_total", 2);
     above(query.value("ringpost_webhook_queued"), 0.0).filter(|_| sent == 0.0)
-}
-
-fn slow_readers(query: &mut Query) -> Option<Finding> {
-    above(query.rate("ringpost_slow_readers_total"), 0.1)
-}
-
-fn many_unauthorized(query: &mut Query) -> Option<Finding> {
-    let limit = (0.2 * query.rate("ringpost_connections_total")).max(1.0);
-    above(query.rate("ringpost_unauthorized_total"), limit)
 }
 
 fn key_fetch_failing(query: &mut Query) -> Option<Finding> {

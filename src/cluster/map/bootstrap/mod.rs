@@ -3,7 +3,7 @@
 //! Raft needs an initial set of voters, and needs a new one if a majority of the voters lose their
 //! logs. Each such set starts a *generation* of the map. A node adopts a peer's map whenever it
 //! can. Otherwise, the nodes agree on the next generation in a single-decree Paxos round.
-//! `docs/concepts/replication.md` specifies the protocol, and `tests/models` model-checks it.
+//! `docs/internals/replication.md` specifies the protocol, and `tests/models` model-checks it.
 //!
 //! A bootstrap normally runs as follows:
 //!

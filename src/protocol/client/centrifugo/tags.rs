@@ -8,7 +8,7 @@ use ringpost_chat::ChangeKind;
 use crate::client::Message;
 use crate::client::tags::RESERVED_PREFIX;
 
-/// Returns the tags for a message or change. See `docs/reference/centrifugo-protocol.md` for the
+/// Returns the tags for a message or change. See `docs/guides/centrifugo.md` for the
 /// full list.
 ///
 /// A user's message is tagged with its `id`. A publication from the Centrifugo server API carries

@@ -69,9 +69,9 @@ fn serve_help_lists_common_settings_and_points_to_the_rest() {
 
 #[test]
 fn hidden_flags_are_suggested_for_typos() {
-    let (code, _, error) = output(&mut ringpost(&format!("{CHECK} --probe-perod 1s")));
+    let (code, _, error) = output(&mut ringpost(&format!("{CHECK} --suspicion-timout 1s")));
     assert_eq!(code, 2, "{error}");
-    assert!(error.contains("--probe-period"), "{error}");
+    assert!(error.contains("--suspicion-timeout"), "{error}");
 }
 
 #[test]
@@ -125,7 +125,7 @@ fn flags_override_the_environment_which_overrides_the_file() {
         "rebalance_rate = 50  # RINGPOST_REBALANCE_RATE",
         "drain_timeout = \"7\"  # ",
         "seeds = [\"127.0.0.1:7101\", \"localhost:7102\"]",
-        "probe_period = \"250ms\"\n",
+        "suspicion_timeout = \"1.5s\"\n",
     ] {
         assert!(text.contains(line), "{line} in:\n{text}");
     }
@@ -133,7 +133,7 @@ fn flags_override_the_environment_which_overrides_the_file() {
 
 #[test]
 fn the_printed_configuration_can_be_loaded() {
-    let (_, first, _) = output(&mut ringpost(&format!("{CHECK} --probe-timeout 0.2")));
+    let (_, first, _) = output(&mut ringpost(&format!("{CHECK} --access-timeout 0.2")));
     let file = TomlFile::new("again", &first);
     let (code, second, error) = output(ringpost("serve --check").env("RINGPOST_CONFIG", &file.0));
     assert_eq!(code, 0, "{error}");
@@ -223,10 +223,6 @@ fn invalid_settings_exit_with_code_2_and_a_one_line_error() {
             "--suspicion-timeout 499ms",
             "--suspicion-timeout = 499ms|two probe periods",
         ),
-        (
-            "--probe-timeout 1 --probe-period 1s",
-            "--probe-timeout = 1s|--probe-period",
-        ),
         ("--replicas 0", "--replicas = 0|1 to 5"),
         ("--replicas 256", "--replicas = 256|2^8"),
         (
@@ -256,10 +252,6 @@ fn invalid_settings_exit_with_code_2_and_a_one_line_error() {
         (
             "--insecure-peers=perhaps",
             "--insecure-peers = perhaps|boolean",
-        ),
-        (
-            "--redirect-location relative",
-            "scheme-relative or absolute",
         ),
         ("--log-format xml", "text or json"),
         (

@@ -116,10 +116,7 @@ fn the_chart_version_matches_the_package() {
 
 #[test]
 fn disk_sizing_advice_matches_the_docs() {
-    for file in [
-        "deploy/helm/values.yaml",
-        "docs/operations/data-directory.md",
-    ] {
+    for file in ["deploy/helm/values.yaml", "docs/operations/backup.md"] {
         let text = read(file).to_lowercase().replace("\n  #", "");
         assert!(text.contains("plan for three times"), "{file}");
         assert!(text.contains("four times if nearly all messages"), "{file}");
