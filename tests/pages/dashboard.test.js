@@ -118,7 +118,7 @@ describe("cluster stats", () => {
   it("show one alert for a dead node, with its critical effects", () => {
     const stats = new Stats();
     const alert = (name, severity) => ({ name: `Ringpost${name}`, severity, summary: `${name} on this node`, firing: false });
-    const symptoms = [alert("MembersSuspect", "warning"), alert("HoldersPassedOver", "warning"), alert("UnderReplicated", "critical")];
+    const symptoms = [alert("LinkDown", "warning"), alert("DeliverySlow", "warning"), alert("UnderReplicated", "critical")];
     const alerts = [...symptoms, alert("DiskFailed", "critical")];
     stats.add({ now: NOW, nodes: { a: { ...report(0), alerts } }, missing: [] });
     const collect = (state) => collectAlerts({ node: "a", members: [{ id: "b", state }] }, stats);

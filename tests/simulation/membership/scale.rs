@@ -1,5 +1,5 @@
 //! Takes clusters of different sizes through one scenario, checks them against the same bounds, and
-//! prints what it measured. `docs/operations/sizing.md` discusses the results.
+//! prints what it measured.
 //!
 //! Set `RINGPOST_SIM_NODES=100,1000` to choose the sizes. Large ones need an optimized build.
 
