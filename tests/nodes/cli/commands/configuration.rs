@@ -48,7 +48,7 @@ fn help_has_an_example_for_each_command_and_a_default_for_each_flag() {
     }
     assert_eq!(
         text.matches("Default: ").count(),
-        115,
+        108,
         "every flag except --id and --check has a default"
     );
 }
