@@ -363,7 +363,13 @@ impl Variant {
     /// Performs an action, and returns its errors.
     fn perform(&self, action: &Action) -> Vec<Value> {
         let replies = match action {
-            Action::Call(method, target, body) => vec![self.call(method, target, body)],
+            Action::Call(method, target, body) => {
+                // An export has only milliseconds to tell which messages predate a membership.
+                if body["history"] == false {
+                    std::thread::sleep(Duration::from_millis(1));
+                }
+                vec![self.call(method, target, body)]
+            }
             Action::Send(requests) => retry(INTERVAL, scaled(3 * TIMEOUT), || {
                 let failed = try_send(self.node(), requests);
                 let temporary = failed
@@ -602,6 +608,12 @@ pub fn check(database: Database, rounds: usize, steps: usize) {
         // An export cannot say that a member has read only the beginning of a message.
         for (room, user) in history.interrupted.drain(..) {
             perform(&in_memory, &archived, &Action::Read(room, user, None));
+        }
+        // An export has only conversations, and an erased room has lost its members.
+        for room in 0..ROOMS {
+            if in_memory.get(&format!("rooms/r{room}/members"))["members"] == json!([]) {
+                perform(&in_memory, &archived, &history.add_member(room, "ann"));
+            }
         }
         let imported = start("200ms").expect("the database is installed");
         imported.import(&archived.command(&["export"]));

@@ -82,11 +82,13 @@ impl Command for ReadHistory {
 
 impl ReadHistory {
     /// Returns whether the stream has every message after the position. From offset 0 it cannot
-    /// tell, because a stream that has been empty for long enough looks new.
+    /// tell, because a stream that has been empty for long enough looks new. Neither can it from
+    /// before the last sync, because the partition may have lost the stream since.
     fn is_in_memory(&self, tx: &Transaction<'_>) -> Result<bool, Outcome> {
         let resume = self.at.map_or(Resume::Unknown, Resume::After);
         let resumed = history::subscribe(tx.ctx, tx.view(), &self.key, resume, false)?;
-        Ok(resumed.recovered == Some(true) && self.at.is_some_and(|at| at.offset > 0))
+        let first = tx.replica().sync_state().synced_at.max(1);
+        Ok(resumed.recovered == Some(true) && self.at.is_some_and(|at| at.offset >= first))
     }
 
     /// Reads the page from memory, omitting the messages that are hidden from the reader.

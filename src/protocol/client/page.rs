@@ -141,9 +141,17 @@ impl From<&ArchivePage> for Messages {
         let newer = page.has_newer();
         let is_forward = page.query.is_forward;
         let before = page.query.at.filter(|_| page.is_known && !is_forward);
+        // A forward page would start over from a position that precedes a loss or this cluster.
+        let resumable = |at: Position| match is_forward {
+            true => Position {
+                epoch: page.top.epoch,
+                ..at
+            },
+            false => at,
+        };
         let position = before
             .map(|at| last.unwrap_or(at))
-            .or(last.filter(|_| newer));
+            .or(last.filter(|_| newer).map(resumable));
         let messages = records.into_iter().map(|record| StoredMessage {
             position: record.position,
             message: record.shown(page.query.user.as_ref()),

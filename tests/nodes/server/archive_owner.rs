@@ -143,6 +143,37 @@ fn a_node_with_another_partition_count_than_its_sqlite_archive_does_not_start() 
 }
 
 #[test]
+fn forward_pages_advance_through_the_messages_of_an_earlier_cluster() {
+    const IDS: [&str; 3] = ["a", "b", "c"];
+    let mut cluster = separate(Cluster::reserve(2).with_disks("100ms"));
+    start_first(&mut cluster);
+    for to in [json!({"room": "plain"}), json!({"user": "bob"})] {
+        let batch = IDS.map(|id| json!({"from": "ann", "to": to, "id": id, "body": id}));
+        cluster.nodes[0].call_admin("POST", "/v1/send", &json!(batch).to_string());
+    }
+    wait_archived(&cluster);
+    cluster.nodes[0].signal(Signal::Kill);
+
+    let node = &mut cluster.nodes[1];
+    node.start();
+    node.wait_ready();
+    assert!(command(node, &["bootstrap", "--from-archive"]).1);
+    send_after_takeover(node, "second");
+    for stream in ["rooms/plain", "users/bob"] {
+        let mut since = "0:0".to_owned();
+        for id in IDS {
+            let path = format!("/v1/{stream}/messages?limit=1&since={since}");
+            wait_until(6 * TIMEOUT, &format!("{path} returns {id}"), || {
+                let page = node.get_admin(&path).json();
+                let epoch = page["epoch"].as_str().unwrap_or_default();
+                since = format!("{epoch}:{}", page["offset"]);
+                page["messages"][0]["id"] == id
+            });
+        }
+    }
+}
+
+#[test]
 fn a_node_with_its_own_sqlite_file_is_rejected() {
     let cluster = Cluster::reserve(2).with_seeds(1).with_disks("100ms");
     let mut cluster = cluster.with(&["--archive"]);
