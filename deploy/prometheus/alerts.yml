@@ -89,6 +89,16 @@ groups:
           description: "A node restarted on an empty or stale directory, and the cluster needs the original."
           runbook_url: docs/reference/alerts.md#alert-ringpostdirectorymissing
 
+      - alert: RingpostMembersSuspect
+        expr: sum by (job) (increase(ringpost_suspicions_total[2m])) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Some nodes keep missing their health probes"
+          description: "A node is overloaded or paused, or the network is dropping packets."
+          runbook_url: docs/reference/alerts.md#alert-ringpostmemberssuspect
+
       - alert: RingpostLinkDown
         expr: ringpost_links_connected < ringpost_members_alive + ringpost_members_suspect - 1
         for: 1m
@@ -108,6 +118,16 @@ groups:
           summary: "{{ $value }} inboxes and rooms on {{ $labels.instance }} are under-replicated"
           description: "If the node fails now, accepted messages may be lost."
           runbook_url: docs/reference/alerts.md#alert-ringpostunderreplicated
+
+      - alert: RingpostPeersRefused
+        expr: increase(ringpost_peers_refused_total[5m]) + increase(ringpost_peer_tls_errors_total[5m]) > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} is rejecting peer connections"
+          description: "The caller has a mismatched cluster name, secret or certificate, or is not a Ringpost node."
+          runbook_url: docs/reference/alerts.md#alert-ringpostpeersrefused
 
       - alert: RingpostVersionsDiffer
         expr: count by (job) (count by (job, version) (ringpost_build_info)) > 1
@@ -288,6 +308,15 @@ groups:
           description: "This is a bug in Ringpost. The node keeps running."
           runbook_url: docs/reference/alerts.md#alert-ringpostconnectionpanics
 
+      - alert: RingpostLogLinesDropped
+        expr: increase(ringpost_log_lines_dropped_total[10m]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} is dropping log lines"
+          description: "The node's standard error is closed or is being read too slowly."
+          runbook_url: docs/reference/alerts.md#alert-ringpostloglinesdropped
+
       - alert: RingpostBackendUnanswered
         expr: increase(ringpost_access_unanswered_total[2m]) > 0
         for: 5m
@@ -297,6 +326,16 @@ groups:
           summary: "The backend at --access-url is not responding to {{ $labels.instance }}"
           description: "Client requests that depend on a callback are failing."
           runbook_url: docs/reference/alerts.md#alert-ringpostbackendunanswered
+
+      - alert: RingpostRoomMessagesDropped
+        expr: increase(ringpost_room_messages_dropped_total[2m]) > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} is dropping transient room messages"
+          description: "A room is receiving messages faster than this node can fan them out."
+          runbook_url: docs/reference/alerts.md#alert-ringpostroommessagesdropped
 
       - alert: RingpostPostgresFailing
         expr: increase(ringpost_postgres_errors_total[2m]) > 0

@@ -46,6 +46,22 @@ tests:
               description: The network is partitioned, or some links work in only one direction.
               runbook_url: docs/reference/alerts.md#alert-ringpostviewsdiffer
 
+  - name: Fires for repeated suspicions, but not for a single crash.
+    interval: 15s
+    input_series:
+      - { series: 'ringpost_suspicions_total{job="flaps",instance="n1"}', values: "0x10 0+0.25x50" }
+      - { series: 'ringpost_suspicions_total{job="dies",instance="n1"}', values: "0x10 1x50" }
+    alert_rule_test:
+      - eval_time: 12m
+        alertname: RingpostMembersSuspect
+        exp_alerts:
+          - exp_labels: { severity: warning, job: flaps }
+            exp_annotations:
+              summary: Some nodes keep missing their health probes
+              description: A node is overloaded or paused, or the network is dropping packets.
+              runbook_url: docs/reference/alerts.md#alert-ringpostmemberssuspect
+      - { eval_time: 4m, alertname: RingpostMembersSuspect }
+
   - name: Keeps firing for as long as a key file is invalid.
     interval: 15s
     input_series:

@@ -57,7 +57,8 @@ const RULES = {
 const SEVERITIES = ["critical", "warning", "info"];
 /** The alerts that a node causes on the other nodes by failing. */
 const SYMPTOMS = [
-  "ViewsDiffer", "LinkDown", "UnderReplicated", "PartitionsUnavailable", "NoMajority", "MessagesFail", "DeliverySlow",
+  "MembersSuspect", "ViewsDiffer", "LinkDown", "UnderReplicated", "PartitionsUnavailable", "NoMajority", "MessagesFail",
+  "DeliverySlow",
 ].map((name) => `Ringpost${name}`);
 const VIEWS_DIFFER_STEPS = (RULES.RingpostViewsDiffer.minutes * 60_000) / STEP_MS;
 

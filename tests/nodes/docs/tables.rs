@@ -41,8 +41,9 @@ const COMMANDS: [&str; 24] = [
 ];
 
 /// Flags of other tools that appear in the docs.
-const THIRD_PARTY_FLAGS: [&str; 29] = [
+const THIRD_PARTY_FLAGS: [&str; 30] = [
     "--format",
+    "--install-links",
     "--data-only",
     "--preload",
     "--find-links",

@@ -141,6 +141,10 @@ rules! {
             of Above("ringpost_missing_directories", 0.0),
             "{node} reports a missing data directory",
             "A node restarted on an empty or stale directory, and the cluster needs the original.";
+        RingpostMembersSuspect: warning after 5 min
+            of IncreasedInCluster("ringpost_suspicions_total", 2),
+            "Some nodes keep missing their health probes",
+            "A node is overloaded or paused, or the network is dropping packets.";
         RingpostLinkDown: warning after 1 min of Compound(
             "ringpost_links_connected < ringpost_members_alive + ringpost_members_suspect - 1",
             link_down
@@ -152,6 +156,14 @@ rules! {
             of Above("ringpost_streams_under_replicated", 0.0),
             "{value} inboxes and rooms on {node} are under-replicated",
             "If the node fails now, accepted messages may be lost.";
+        RingpostPeersRefused: warning after 10 min of Compound(
+            "increase(ringpost_peers_refused_total[5m]) \
+                + increase(ringpost_peer_tls_errors_total[5m]) > 0",
+            peers_rejected
+        ),
+            "{node} is rejecting peer connections",
+            "The caller has a mismatched cluster name, secret or certificate, or is not a \
+             Ringpost node.";
         RingpostVersionsDiffer: info after 60 min
             of InDashboard("count by (job) (count by (job, version) (ringpost_build_info)) > 1"),
             "Nodes in {cluster} are running different versions",
@@ -238,10 +250,18 @@ rules! {
             of Increased("ringpost_connection_panics_total", 10),
             "A panic ended a connection on {node}",
             "This is a bug in Ringpost. The node keeps running.";
+        RingpostLogLinesDropped: warning after 0 min
+            of Increased("ringpost_log_lines_dropped_total", 10),
+            "{node} is dropping log lines",
+            "The node's standard error is closed or is being read too slowly.";
         RingpostBackendUnanswered: critical after 5 min
             of Increased("ringpost_access_unanswered_total", 2),
             "The backend at --access-url is not responding to {node}",
             "Client requests that depend on a callback are failing.";
+        RingpostRoomMessagesDropped: warning after 10 min
+            of Increased("ringpost_room_messages_dropped_total", 2),
+            "{node} is dropping transient room messages",
+            "A room is receiving messages faster than this node can fan them out.";
         RingpostPostgresFailing: warning after 3 min
             of Increased("ringpost_postgres_errors_total", 2),
             "PostgreSQL operations are failing on {node}",
@@ -300,6 +320,11 @@ fn no_quorum(query: &mut Query) -> Option<Finding> {
 fn link_down(query: &mut Query) -> Option<Finding> {
     let live = query.value("ringpost_members_alive") + query.value("ringpost_members_suspect");
     above(live - 1.0, query.value("ringpost_links_connected"))
+}
+
+fn peers_rejected(query: &mut Query) -> Option<Finding> {
+    let rejected = query.rate("ringpost_peers_refused_total");
+    above(rejected + query.rate("ringpost_peer_tls_errors_total"), 0.0)
 }
 
 fn messages_fail(query: &mut Query) -> Option<Finding> {
