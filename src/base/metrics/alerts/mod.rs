@@ -161,12 +161,10 @@ mod tests {
             let mut node = Node::ready();
             node.readings.members_alive = 3;
             node.readings.links_connected = 2;
-            node.counters.slow_readers.inc_by(30);
-            node.counters.unauthorized.inc_by(300);
             node.counters.unknown.inc();
             node.gauges.key_urls_failing.replace(0, 1);
             let timings = &node.timings;
-            for durations in [&timings.hop, &timings.replication, &timings.receipts[1]] {
+            for durations in [&timings.hop, &timings.receipts[1]] {
                 durations.record_many(Duration::ZERO, 150);
                 durations.record(SLOW);
             }
@@ -186,12 +184,9 @@ mod tests {
         check("between nodes are slow: p99 latency is over 1 s", |node| {
             node.timings.hop.record(SLOW);
         });
-        check("Replication", |node| node.timings.replication.record(SLOW));
         check("(1 queued)", |node| {
             node.gauges.webhook_queued.replace(0, 1);
         });
-        check("slow clients", |node| node.counters.slow_readers.inc());
-        check("many tokens", |node| node.counters.unauthorized.inc());
         check("cannot fetch", |node| node.counters.key_fetch_errors.inc());
     }
 }
