@@ -595,6 +595,13 @@ pub fn check(database: Database, rounds: usize, steps: usize) {
             });
         }
         compare(&in_memory, &archived, "after retention");
+        // An erased room has lost its members. Only a conversation is exported, and only its
+        // positions count as recovered in a new cluster.
+        for room in 0..ROOMS {
+            if in_memory.get(&format!("rooms/r{room}/members"))["members"] == json!([]) {
+                perform(&in_memory, &archived, &history.add_member(room, "ann"));
+            }
+        }
         // Half of the rooms are lost while they are active, and so have no checkpoint.
         archived.wait_passive();
         archived.restart_with("--passivate-after", "1h");
@@ -608,12 +615,6 @@ pub fn check(database: Database, rounds: usize, steps: usize) {
         // An export cannot say that a member has read only the beginning of a message.
         for (room, user) in history.interrupted.drain(..) {
             perform(&in_memory, &archived, &Action::Read(room, user, None));
-        }
-        // An export has only conversations, and an erased room has lost its members.
-        for room in 0..ROOMS {
-            if in_memory.get(&format!("rooms/r{room}/members"))["members"] == json!([]) {
-                perform(&in_memory, &archived, &history.add_member(room, "ann"));
-            }
         }
         let imported = start("200ms").expect("the database is installed");
         imported.import(&archived.command(&["export"]));

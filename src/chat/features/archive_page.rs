@@ -479,9 +479,9 @@ impl ArchivePage {
             return;
         }
         let mut record = record.clone();
-        // As in memory, positions are in the newest epoch, so that every request accepts them. An
-        // inbox does not wait for the sync after a loss, so only the epoch may tell its messages apart.
-        if key.is_room() && record.position.offset <= served.committed {
+        // As in memory, positions are in the newest epoch, so that every request accepts them.
+        if served.replica.rows().is_conversation(key) && record.position.offset <= served.committed
+        {
             record.position = served.position(record.position.offset);
         }
         if served
