@@ -142,12 +142,9 @@ impl From<&ArchivePage> for Messages {
         let is_forward = page.query.is_forward;
         let before = page.query.at.filter(|_| page.is_known && !is_forward);
         // A forward page would start over from a position that precedes a loss or this cluster.
-        let resumable = |at: Position| match is_forward {
-            true => Position {
-                epoch: page.top.epoch,
-                ..at
-            },
-            false => at,
+        let resumable = |at: Position| Position {
+            epoch: if is_forward { page.top.epoch } else { at.epoch },
+            ..at
         };
         let position = before
             .map(|at| last.unwrap_or(at))

@@ -30,6 +30,7 @@ pub enum Revision {
 }
 
 #[derive(Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub struct Message {
     pub client: usize,
     pub user: usize,
