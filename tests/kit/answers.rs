@@ -363,13 +363,7 @@ impl Variant {
     /// Performs an action, and returns its errors.
     fn perform(&self, action: &Action) -> Vec<Value> {
         let replies = match action {
-            Action::Call(method, target, body) => {
-                // An export has only milliseconds to tell which messages predate a membership.
-                if body["history"] == false {
-                    std::thread::sleep(Duration::from_millis(1));
-                }
-                vec![self.call(method, target, body)]
-            }
+            Action::Call(method, target, body) => vec![self.call(method, target, body)],
             Action::Send(requests) => retry(INTERVAL, scaled(3 * TIMEOUT), || {
                 let failed = try_send(self.node(), requests);
                 let temporary = failed
@@ -595,13 +589,6 @@ pub fn check(database: Database, rounds: usize, steps: usize) {
             });
         }
         compare(&in_memory, &archived, "after retention");
-        // An erased room has lost its members. Only a conversation is exported, and only its
-        // positions count as recovered in a new cluster.
-        for room in 0..ROOMS {
-            if in_memory.get(&format!("rooms/r{room}/members"))["members"] == json!([]) {
-                perform(&in_memory, &archived, &history.add_member(room, "ann"));
-            }
-        }
         // Half of the rooms are lost while they are active, and so have no checkpoint.
         archived.wait_passive();
         archived.restart_with("--passivate-after", "1h");
