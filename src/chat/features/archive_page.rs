@@ -19,6 +19,12 @@ use crate::model::{Entry, MessageName, MessageRecord, PageQuery, SortKey, Versio
 use crate::sender_tombstones::SenderTombstones;
 use crate::state::Replica;
 
+/// The start of a forward page whose position has no later message.
+const AFTER_ALL: SortKey = SortKey {
+    version: Version(u64::MAX),
+    offset: 0,
+};
+
 /// A search for the first message at or after [`PageQuery::at`].
 #[derive(Debug)]
 struct Search {
@@ -56,6 +62,9 @@ pub struct ArchivePage {
     pub is_known: bool,
     /// Whether the partition is sure that it has lost no message after the position.
     pub is_recovered: bool,
+    /// Whether the position's offset can be compared with those of the messages. If not, a forward
+    /// page starts after the message at exactly that offset, or else with the oldest one.
+    is_comparable: bool,
     /// The newest messages found so far. One extra is kept to detect whether older ones exist.
     records: BTreeMap<SortKey, MessageRecord>,
     /// The oldest archive row read so far, if the archive may have older ones.
@@ -79,6 +88,7 @@ impl ArchivePage {
             end: None,
             is_known: true,
             is_recovered: false,
+            is_comparable: true,
             records: BTreeMap::new(),
             read_to: None,
             target: query
@@ -110,17 +120,15 @@ impl ArchivePage {
         page
     }
 
-    /// Like [`Self::locate`], for a forward page. As when a reader resumes, a position that cannot
-    /// be compared with the messages selects all of them.
+    /// Like [`Self::locate`], for a forward page.
     fn locate_start(&mut self, served: &Served<'_>) {
         let (history, key) = (served.replica.history(), &self.query.stream);
         let at = self.query.at.map(|at| served.resolve(key, at));
         self.is_recovered =
             at.is_some_and(|at| history.contains(at) && !history.has_loss_after(at));
         // A conversation's offsets increase even across a loss, because a sync skips the lost ones.
-        let is_comparable = self.is_recovered || served.replica.rows().is_conversation(key);
-        self.query.at =
-            at.filter(|at| is_comparable && (1..=served.committed).contains(&at.offset));
+        self.is_comparable = self.is_recovered || served.replica.rows().is_conversation(key);
+        self.query.at = at.filter(|at| (1..=served.committed).contains(&at.offset));
         if let Some(at) = self.query.at {
             self.locate(served.replica, at);
         }
@@ -134,18 +142,17 @@ impl ArchivePage {
         let Some(at) = self.query.at else {
             return SortKey::default();
         };
-        let Some(next) = &self.end else {
-            return SortKey {
-                version: Version(u64::MAX),
-                offset: 0,
-            };
-        };
         // The search may have found the message at a former position.
         let best = self.search.as_ref().and_then(|search| search.best);
-        let is_after = best.map_or(next.position.offset, |(offset, ..)| offset) > at.offset;
-        SortKey {
-            offset: next.position.offset - Offset::from(is_after),
-            ..next.sort_key()
+        let found = |next: &MessageRecord| best.map_or(next.position.offset, |(at, ..)| at);
+        match &self.end {
+            Some(next) if found(next) == at.offset => next.sort_key(),
+            _ if !self.is_comparable => SortKey::default(),
+            Some(next) => SortKey {
+                offset: next.position.offset - 1,
+                ..next.sort_key()
+            },
+            None => AFTER_ALL,
         }
     }
 
@@ -288,13 +295,13 @@ impl ArchivePage {
     pub fn read_stream(&mut self, served: &Served<'_>) -> Coverage {
         self.records.clear();
         self.later.clear();
-        // A forward page whose position had no later message stays empty. Its reader continues from
-        // `top`, which must not pass a message that has arrived since.
-        if !(self.query.is_forward && self.query.at.is_some() && self.end.is_none()) {
-            self.top = served.position(served.top());
-        }
         if self.query.is_forward {
             self.target = Some(self.start());
+        }
+        // A forward page whose position had no later message stays empty. Its reader continues from
+        // `top`, which must not pass a message that has arrived since.
+        if self.target != Some(AFTER_ALL) {
+            self.top = served.position(served.top());
         }
         let Some(stream) = served.stream.filter(|_| self.unresolved_target().is_none()) else {
             return Coverage::Incomplete;

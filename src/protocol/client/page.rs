@@ -141,7 +141,7 @@ impl From<&ArchivePage> for Messages {
         let newer = page.has_newer();
         let is_forward = page.query.is_forward;
         let before = page.query.at.filter(|_| page.is_known && !is_forward);
-        // A forward page would start over from a position that precedes a loss or this cluster.
+        // A position that precedes a loss or this cluster would report that again on every page.
         let resumable = |at: Position| Position {
             epoch: if is_forward { page.top.epoch } else { at.epoch },
             ..at

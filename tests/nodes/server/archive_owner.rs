@@ -4,7 +4,7 @@
 use ringpost_testkit::client::outcome;
 use ringpost_testkit::node::run;
 use ringpost_testkit::postgres::wait_archived;
-use ringpost_testkit::{Client, Cluster, Node, Signal, TIMEOUT, wait_until};
+use ringpost_testkit::{Client, Cluster, Node, Position, Signal, TIMEOUT, wait_until};
 use serde_json::json;
 
 /// Makes the nodes share an archive but gives them no seeds, so that each forms its own cluster.
@@ -169,6 +169,18 @@ fn forward_pages_advance_through_the_messages_of_an_earlier_cluster() {
                 since = format!("{epoch}:{}", page["offset"]);
                 page["messages"][0]["id"] == id
             });
+        }
+
+        // Only the position of a message says where to continue.
+        let page = |query: &str| {
+            let path = format!("/v1/{stream}/messages?{query}");
+            node.get_admin(&path).json()
+        };
+        let Position { epoch, offset } = Position::of(&page("")["messages"][1]);
+        for (offset, first) in [(offset, "c"), (offset + 1000, "a")] {
+            let page = page(&format!("since={epoch}:{offset}"));
+            assert_eq!(page["messages"][0]["id"], first, "{stream}: {page}");
+            assert_eq!(page["recovered"], false, "{stream}: {page}");
         }
     }
 }
