@@ -48,9 +48,9 @@ impl Summarize {
     /// Builds the summary. It reads only a preview of the last message, however large that is.
     pub fn summary(&self, view: View<'_>) -> Option<Summary> {
         let room = Conversation::new(view, &self.room);
-        let (member, version) = room.record(&self.user)?;
+        let (member, _) = room.record(&self.user)?;
         let served = Served::new(view, &room.room);
-        let visible_from = member.shown(version).visible_from();
+        let visible_from = member.visible_from();
         let last = served.stream.and_then(|stream| {
             stream
                 .visible(visible_from, view.committed)

@@ -104,6 +104,11 @@ pub struct MembershipRecord {
 }
 
 impl MembershipRecord {
+    /// See [`Membership::visible_from`].
+    pub fn visible_from(&self) -> Version {
+        self.shown(Version::default()).visible_from()
+    }
+
     /// Applies the effect of the member's own message at offset `at`.
     pub(crate) fn count_own(&mut self, at: Offset, count: Count) {
         match count.sender {

@@ -1,15 +1,19 @@
 //! `ringpost export`: converts the pages of a backup of conversations to JSON Lines.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufWriter, Write};
 use std::process::ExitCode;
 
 use ringpost::client::percent_encode;
 use ringpost::id::{StreamKey, UserId};
-use ringpost_chat::features::import::lines::{member_line, message_line, room_line};
+use ringpost_chat::features::import::lines::{
+    imported_version, member_line, message_line, room_line,
+};
 use ringpost_chat::features::room_data::RoomData;
-use ringpost_chat::{Data, Key, MembershipRecord, Number, SavedRow, SavedStream, Value, table};
+use ringpost_chat::{
+    Data, Key, MembershipRecord, Number, SavedMessage, SavedRow, SavedStream, Value, Version, table,
+};
 
 use super::file::Totals;
 use super::node::Node;
@@ -92,8 +96,15 @@ struct Room {
     last: Option<Number>,
     data: Data,
     /// The members that have yet to be written. One with unread messages follows the last message
-    /// that it has read, because its timestamp alone may be ambiguous.
+    /// that it has read, because its timestamp alone may be ambiguous. One with hidden history
+    /// follows the messages that it cannot see.
     members: Vec<(UserId, MembershipRecord)>,
+    /// For each version before which history is hidden from a member, the one that will hide the
+    /// same messages after an import. An import derives versions from timestamps, which are coarser
+    /// and come from the clock of the sender's node.
+    boundaries: BTreeMap<Version, Version>,
+    /// The highest version of the messages written, here and after an import.
+    versions: (Version, Version),
     /// The timestamp of the last message written, or `None` before the room's first line.
     last_ts: Option<u64>,
     /// The number of the last message written that has one. Silent messages do not.
@@ -115,14 +126,7 @@ impl<W: Write> Output<W> {
         {
             self.end_room()?;
         }
-        let room = self.room.get_or_insert_with(|| Room {
-            stream: saved.stream,
-            last: None,
-            data: Data::default(),
-            members: Vec::new(),
-            last_ts: None,
-            written: 0,
-        });
+        let room = self.room.get_or_insert_with(|| Room::new(saved.stream));
         let mut lines = Vec::new();
         if saved.messages.is_empty() {
             for row in saved.rows {
@@ -130,28 +134,14 @@ impl<W: Write> Output<W> {
             }
         }
         for message in &saved.messages {
-            // The messages that belong only in the archive predate all read positions.
-            let number = if saved.is_archived {
-                0
-            } else if message.number == 0 {
-                room.written + 1
-            } else {
-                message.number
-            };
-            room.lines_before(number, &mut lines);
-            room.written = room.written.max(message.number);
-            lines.push(message_line(room.stream.as_str(), message));
-            room.last_ts = Some(message.message.ts_ms);
+            room.add_message(message, saved.is_archived, &mut lines);
         }
         self.write(&lines)
     }
 
     fn end_room(&mut self) -> io::Result<()> {
-        let mut lines = Vec::new();
-        if let Some(mut room) = self.room.take() {
-            room.lines_before(Number::MAX, &mut lines);
-        }
-        self.write(&lines)
+        let lines = self.room.take().map(Room::end);
+        self.write(&lines.unwrap_or_default())
     }
 
     fn write(&mut self, lines: &[String]) -> io::Result<()> {
@@ -164,10 +154,23 @@ impl<W: Write> Output<W> {
 }
 
 impl Room {
+    fn new(stream: StreamKey) -> Self {
+        Self {
+            stream,
+            last: None,
+            data: Data::default(),
+            members: Vec::new(),
+            boundaries: BTreeMap::new(),
+            versions: Default::default(),
+            last_ts: None,
+            written: 0,
+        }
+    }
+
     fn add_row(&mut self, SavedRow { key, state }: SavedRow) {
         match (key, state.value) {
             (Key::Tally, Value::Tally(tally)) => self.last = Some(tally.number),
-            (Key::Member(user), Value::Member(member)) => self.members.push((user, member)),
+            (Key::Member(user), Value::Member(member)) => self.add_member(user, member),
             (key, value) if key == table::key_of::<RoomData>(&()) => {
                 self.data = table::decode::<RoomData>(&value).unwrap_or_default();
             }
@@ -175,19 +178,137 @@ impl Room {
         }
     }
 
-    /// Adds the lines that must precede the message with this number.
+    fn add_member(&mut self, user: UserId, member: MembershipRecord) {
+        if member.hides_history {
+            let added = Version::at_ms(member.since.unix_ms());
+            self.boundaries.insert(member.since, added);
+        }
+        self.members.push((user, member));
+    }
+
+    fn add_message(&mut self, saved: &SavedMessage, is_archived: bool, lines: &mut Vec<String>) {
+        let ts_ms = saved.message.ts_ms;
+        let imported = imported_version(Version::at_ms(ts_ms), self.versions.1);
+        self.advance(saved.version, imported);
+        // The messages that belong only in the archive predate all read positions.
+        let number = if is_archived {
+            0
+        } else if saved.number == 0 {
+            self.written + 1
+        } else {
+            saved.number
+        };
+        self.lines_before(number, lines);
+        self.written = self.written.max(saved.number);
+        lines.push(message_line(self.stream.as_str(), saved));
+        self.last_ts = Some(ts_ms);
+    }
+
+    /// Returns the lines that follow the last message.
+    fn end(mut self) -> Vec<String> {
+        let mut lines = Vec::new();
+        self.advance(Version(u64::MAX), Version(u64::MAX));
+        self.lines_before(Number::MAX, &mut lines);
+        lines
+    }
+
+    /// Places the boundaries that lie between the last message and one with these versions.
+    fn advance(&mut self, version: Version, imported: Version) {
+        let (last, last_imported) = self.versions;
+        let later = self.boundaries.range_mut(last.next()..);
+        for (_, boundary) in later.take_while(|(since, _)| **since <= version) {
+            *boundary = (*boundary).clamp(last_imported.next(), imported);
+        }
+        self.versions = (last.max(version), imported);
+    }
+
+    /// Adds the lines that must precede the message with this number. A member waits until its
+    /// boundary has been placed.
     fn lines_before(&mut self, number: Number, lines: &mut Vec<String>) {
-        let name = self.stream.as_str();
-        if let (None, Some(last)) = (self.last_ts, self.last) {
+        let (name, last) = (self.stream.as_str(), self.last.unwrap_or(0));
+        if self.last_ts.is_none() && self.last.is_some() {
             lines.push(room_line(name, &self.data));
-            let caught_up = self.members.extract_if(.., |(_, it)| it.count >= last);
+            let caught_up = self
+                .members
+                .extract_if(.., |(_, it)| it.count >= last && !it.hides_history);
             lines.extend(caught_up.map(|(user, member)| member_line(name, &user, &member, None)));
             self.members
-                .sort_by_key(|(user, member)| Reverse((member.count, user.clone())));
+                .sort_by_key(|(user, it)| Reverse((it.count, it.visible_from(), user.clone())));
         }
-        while let Some((user, member)) = self.members.pop_if(|(_, it)| it.count < number) {
-            let read = self.last_ts.unwrap_or(0);
-            lines.push(member_line(name, &user, &member, Some(read)));
+        let is_due = |(_, it): &mut (UserId, MembershipRecord)| {
+            it.count < number && it.visible_from() <= self.versions.0
+        };
+        while let Some((user, mut member)) = self.members.pop_if(is_due) {
+            let read = (member.count < last).then(|| self.last_ts.unwrap_or(0));
+            member.since = *self.boundaries.get(&member.since).unwrap_or(&member.since);
+            lines.push(member_line(name, &user, &member, read));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ringpost::id::RoomName;
+    use ringpost_chat::features::import::lines::{Item, parse};
+    use serde_json::json;
+
+    use super::*;
+
+    const BASE_MS: u64 = 1_700_000_000_000;
+
+    /// Exports messages, each given by its timestamp in ms and its version in µs, and a member whose
+    /// history starts at 5,500 µs. Returns where it starts after an import. All are relative to
+    /// [`BASE_MS`].
+    fn boundary(messages: &[(u64, u64)], is_silent: bool) -> u64 {
+        let version = |us| Version(Version::at_ms(BASE_MS).0 + us);
+        let numbers = |count| if is_silent { 0 } else { count as Number };
+        let mut room = Room::new(StreamKey::Room(RoomName::new("r").unwrap()));
+        room.last = Some(numbers(messages.len()));
+        let member = MembershipRecord {
+            permissions: ringpost_chat::Permissions::default(),
+            hides_history: true,
+            since: version(5500),
+            read: 0,
+            count: numbers(messages.partition_point(|(_, us)| *us < 5500)),
+            has_read: false,
+            is_pending: false,
+            notice: 0,
+            details: ringpost_chat::MemberDetails::default().into(),
+        };
+        room.add_member(UserId::new("bob").unwrap(), member);
+
+        let mut lines = Vec::new();
+        for (index, (ms, us)) in messages.iter().enumerate() {
+            let line = json!({"type": "message", "room": "r", "from": "ann", "id": "m",
+                "ts": BASE_MS + ms, "body": 1});
+            let Ok((_, Item::Message(mut saved))) = parse(&line.to_string(), 2 * BASE_MS) else {
+                panic!("not a message");
+            };
+            (saved.version, saved.number) = (version(*us), numbers(index + 1));
+            room.add_message(&saved, false, &mut lines);
+        }
+        lines.extend(room.end());
+        let line = lines.iter().find(|line| line.contains("bob")).unwrap();
+        let line: serde_json::Value = serde_json::from_str(line).unwrap();
+        let field = |name: &str| line[name].as_u64().unwrap_or(0);
+        (field("added_ts") - BASE_MS) * 1000 + field("added_after")
+    }
+
+    #[test]
+    fn hidden_history_ends_at_the_same_message_after_an_import() {
+        for (messages, expected) in [
+            (&[][..], 5000),
+            (&[(4, 4100), (6, 6100)], 5000),
+            (&[(5, 5100), (5, 5200), (5, 5600)], 5002),
+            (&[(5, 5100)], 5001),
+            // The second message was in flight while the member was added.
+            (&[(2, 2100), (3, 5600)], 3000),
+            // The sender's clock is ahead.
+            (&[(8, 5100), (9, 6100)], 8001),
+        ] {
+            for is_silent in [false, true] {
+                assert_eq!(boundary(messages, is_silent), expected, "{messages:?}");
+            }
         }
     }
 }

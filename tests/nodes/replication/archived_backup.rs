@@ -517,6 +517,25 @@ fn an_import_keeps_ids_times_order_and_read_positions_and_can_be_repeated() {
 }
 
 #[test]
+fn hidden_history_may_end_within_a_millisecond() {
+    let mut lines = vec![
+        json!({"type": "member", "room": "r", "user": "bob", "history": false,
+        "added_ts": LONG_AGO, "added_after": 2, "read": 0}),
+    ];
+    lines.extend(["a", "b", "c"].map(|id| message_line("r", "ann", id, LONG_AGO)));
+    let mut file = json_lines(&lines);
+    for _ in 0..2 {
+        let cluster = start(1, &[]);
+        import(&cluster, &file).succeeded();
+        let mut bob = Client::welcomed(&cluster.nodes[0].url("bob")).0;
+        let page = bob.request(&json!({"type": "history", "id": "h", "stream": "room:r"}));
+        assert_eq!(table(&page["messages"], &["id"]), json!([["c"]]));
+        assert_eq!(list(&cluster.nodes[0], "bob")[0][1], 1, "unread");
+        file = export(&cluster, &[]);
+    }
+}
+
+#[test]
 fn a_bad_line_is_reported_before_anything_is_imported() {
     let cluster = start(1, &[]);
     let fresh = message_line("fresh", "ann", "m", LONG_AGO);

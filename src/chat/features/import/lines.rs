@@ -77,6 +77,8 @@ struct MemberLine<'a> {
     history: Option<bool>,
     #[serde(skip_serializing_if = "Option::is_none")]
     added_ts: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    added_after: Option<u16>,
     #[serde(borrow, skip_serializing_if = "Option::is_none")]
     data: Option<&'a RawValue>,
     #[serde(borrow, skip_serializing_if = "Option::is_none")]
@@ -117,6 +119,12 @@ struct MessageLine<'a> {
 /// Makes serde report a missing raw value by its field's name.
 fn required<'de, D: Deserializer<'de>>(field: D) -> Result<&'de RawValue, D::Error> {
     Deserialize::deserialize(field)
+}
+
+/// Returns the version that an import gives a message, from the version of its timestamp and that
+/// of the room's previous message.
+pub fn imported_version(sent: Version, previous: Version) -> Version {
+    sent.max(previous.next())
 }
 
 // ---- Reading ------------------------------------------------------------------------------------
@@ -180,11 +188,17 @@ impl MemberLine<'_> {
             let data = parse_data(data, MEMBER_DATA_BYTES_MAX)?;
             (details.prefs, details.prefs_version) = (Prefs { alerts, data }, Version(1));
         }
-        let since = self.added_ts.map(|ms| parse_time("added_ts", ms, now_ms));
+        let since = match (self.added_ts, self.added_after) {
+            (None, None) => Version::default(),
+            (Some(ms), after @ (None | Some(..1000))) => {
+                Version(parse_time("added_ts", ms, now_ms)?.0 + u64::from(after.unwrap_or(0)))
+            }
+            _ => return Err("`added_after` requires `added_ts`, and must be below 1000".to_owned()),
+        };
         let record = MembershipRecord {
             permissions: self.rights.unwrap_or_default(),
             hides_history: self.history == Some(false),
-            since: since.transpose()?.unwrap_or_default(),
+            since,
             read: 0,
             count: 0,
             has_read: self.read.is_some(),
@@ -279,7 +293,7 @@ pub fn room_line(room: &str, data: &Data) -> String {
 }
 
 /// `read` is the timestamp of the last message that the member has read, unless that is all of
-/// them.
+/// them. If history is hidden, `member.since` must be in terms of [`imported_version`].
 pub fn member_line(
     room: &str,
     user: &UserId,
@@ -287,6 +301,7 @@ pub fn member_line(
     read: Option<u64>,
 ) -> String {
     let prefs = &member.details.prefs;
+    let added_after = (member.since.0 % 1000) as u16;
     to_json(&MemberLine {
         r#type: Kind::Member,
         room: room.into(),
@@ -295,6 +310,7 @@ pub fn member_line(
         read,
         history: member.hides_history.then_some(false),
         added_ts: Some(member.since.unix_ms()),
+        added_after: (member.hides_history && added_after > 0).then_some(added_after),
         data: raw_data(&member.details.data),
         prefs: (*prefs != Prefs::default()).then(|| PrefsField {
             alerts: prefs.alerts,
@@ -354,6 +370,10 @@ mod tests {
             (
                 r#"{"type":"member","room":"r","user":"a","read":1550000000}"#.to_owned(),
                 "seconds",
+            ),
+            (
+                r#"{"type":"member","room":"r","user":"a","added_after":1}"#.to_owned(),
+                "`added_ts`",
             ),
             (
                 message(r#""id":"","ts":1550000000000,"body":1"#),

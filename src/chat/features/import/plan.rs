@@ -352,7 +352,7 @@ impl<'a> Room<'a> {
         *saved = kept
             .filter(|it| !sent.covers(&it.message, it.version))
             .ok_or(ERASED)?;
-        saved.version = saved.version.max(self.last_version.next());
+        saved.version = lines::imported_version(saved.version, self.last_version);
 
         let namesakes = self.namesakes.entry(key).or_default();
         if let Some(own) = namesakes.iter().find(|own| own.message.ts_ms == ts_ms) {
@@ -383,12 +383,17 @@ impl<'a> Room<'a> {
 fn has_member(own: &Member, is_imported: bool, line: &Member) -> bool {
     let (stored, given) = (&own.record, &line.record);
     let read = |member: &Member| (member.read != READ_ALL).then(|| member.read.unix_ms());
+    let is_same_time = |at: Version| {
+        if is_imported && stored.hides_history {
+            at == stored.since
+        } else {
+            at.unix_ms() == stored.since.unix_ms()
+        }
+    };
     let has_own_prefs = stored.details.prefs_version > Version(1);
     (stored.permissions, stored.hides_history) == (given.permissions, given.hides_history)
         && stored.details.data == given.details.data
-        && line
-            .added()
-            .is_none_or(|at| at.unix_ms() == stored.since.unix_ms())
+        && line.added().is_none_or(is_same_time)
         && (has_own_prefs || stored.details.prefs == given.details.prefs)
         && (!is_imported || read(own) == read(line))
 }
