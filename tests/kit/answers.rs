@@ -240,6 +240,10 @@ impl History {
 struct Variant {
     cluster: Cluster,
     _database: Option<Postgres>,
+    /// When the node was last rebuilt, in ms since the Unix epoch, or 0.
+    rebuilt_ms: u64,
+    /// The plain rooms that it has imported, which turned them into conversations without data.
+    converted: Vec<String>,
 }
 
 impl Variant {
@@ -264,6 +268,8 @@ impl Variant {
         Some(Self {
             cluster,
             _database: server,
+            rebuilt_ms: 0,
+            converted: Vec::new(),
         })
     }
 
@@ -287,6 +293,22 @@ impl Variant {
         self.command(&["import", file.to_str().unwrap()]);
     }
 
+    /// Imports all rooms of another node. A plain room, such as one that was erased, must be
+    /// exported by name.
+    fn copy(&mut self, from: &Self) {
+        let mut lines = from.command(&["export"]);
+        for room in (0..ROOMS).map(|room| format!("r{room}")) {
+            if lines.contains(&format!(r#"{{"type":"room","room":"{room}""#)) {
+                continue;
+            }
+            let plain = from.command(&["export", "--room", &room]);
+            assert!(!plain.contains(r#""type":"room""#), "{room} is missing");
+            self.converted.extend((!plain.is_empty()).then_some(room));
+            lines += &plain;
+        }
+        self.import(&lines);
+    }
+
     fn wait_passive(&self) {
         wait_until(6 * TIMEOUT, "no conversation is active", || {
             self.node().metric("ringpost_conversations_active") == 0
@@ -302,6 +324,7 @@ impl Variant {
         self.cluster.nodes[0].start();
         self.node().wait_ready();
         self.command(&["bootstrap", "--from-archive"]);
+        self.rebuilt_ms = now_ms();
         wait_archive_state(&self.cluster, "ok");
     }
 
@@ -455,14 +478,23 @@ impl Variant {
 
         let sample = messages.get(messages.len() / 5).map(|message| {
             let [from, id] = ["from", "id"].map(|field| message[field].as_str().unwrap());
-            [
-                since(message),
-                page(&format!("&around_from={from}&around_id={id}")),
-            ]
+            let mut after = since(message);
+            // A plain room's messages keep their positions in a rebuild, and no position from before
+            // a loss may count as recovered. Such a page must report the opposite of the original.
+            let is_old = message["ts"].as_u64().unwrap() < self.rebuilt_ms;
+            if is_old && message["epoch"] != after["top"]["epoch"] {
+                after["recovered"] = (after["recovered"] == false).into();
+            }
+            [after, page(&format!("&around_from={from}&around_id={id}"))]
         });
         let pages = json!({"backward": backward, "forward": forward, "sample": sample});
         Ok((messages, pages))
     }
+}
+
+fn now_ms() -> u64 {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
+    u64::try_from(now.as_millis()).unwrap()
 }
 
 fn concatenated(pages: &[Value]) -> Vec<Value> {
@@ -542,9 +574,12 @@ fn perform(in_memory: &Variant, other: &Variant, action: &Action) {
 fn compare(in_memory: &Variant, other: &Variant, stage: &str) {
     println!("comparing {stage}");
     retry(INTERVAL, scaled(3 * TIMEOUT), || {
-        let expected = in_memory
+        let mut expected = in_memory
             .answers()
             .map_err(|error| format!("in memory, {error}"))?;
+        for room in &other.converted {
+            expected[room]["data"] = json!({"room": room, "data": {}});
+        }
         other.wait_passive();
         difference(&expected, &other.answers()?).map_or(Ok(()), Err)
     });
@@ -582,10 +617,9 @@ pub fn check(database: Database, rounds: usize, steps: usize) {
             variant.restart_with("--archive-age", &format!("{days}d"));
             wait_until(3 * TIMEOUT, "the old messages have expired", || {
                 let oldest = variant.get("rooms/r0/messages?since=0:0&limit=1");
-                let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
-                let age_ms = |ts| now.as_millis().saturating_sub(u128::from(ts));
+                let age_ms = |ts| now_ms().saturating_sub(ts);
                 let age_ms = oldest["messages"][0]["ts"].as_u64().map_or(0, age_ms);
-                age_ms < days as u128 * u128::from(DAY_MS)
+                age_ms < days as u64 * DAY_MS
             });
         }
         compare(&in_memory, &archived, "after retention");
@@ -603,8 +637,8 @@ pub fn check(database: Database, rounds: usize, steps: usize) {
         for (room, user) in history.interrupted.drain(..) {
             perform(&in_memory, &archived, &Action::Read(room, user, None));
         }
-        let imported = start("200ms").expect("the database is installed");
-        imported.import(&archived.command(&["export"]));
+        let mut imported = start("200ms").expect("the database is installed");
+        imported.copy(&archived);
         compare(&in_memory, &imported, "after an export and import");
     }
 
