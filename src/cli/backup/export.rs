@@ -21,6 +21,9 @@ use super::progress::Progress;
 use crate::cli::args::ExportArgs;
 use crate::cli::outcome::CommandResult;
 
+/// Bounds the memory for [`Room::waiting`]. A longer run of silent messages counts as read.
+const WAITING_MAX: usize = 10_000;
+
 /// Exports all conversations, one room, or one user's conversations.
 pub async fn export(args: ExportArgs) -> CommandResult {
     let exported = run(&args).await;
@@ -107,8 +110,9 @@ struct Room {
     versions: (Version, Version),
     /// The timestamp of the last message written, or `None` before the room's first line.
     last_ts: Option<u64>,
-    /// The number of the last message written that has one. Silent messages do not.
-    written: Number,
+    /// The messages that have yet to be written. A silent message has no number, so it waits for the
+    /// next one that has, and counts as read only by the members that have read that one.
+    waiting: Vec<SavedMessage>,
 }
 
 struct Output<W> {
@@ -133,7 +137,7 @@ impl<W: Write> Output<W> {
                 room.add_row(row);
             }
         }
-        for message in &saved.messages {
+        for message in saved.messages {
             room.add_message(message, saved.is_archived, &mut lines);
         }
         self.write(&lines)
@@ -163,7 +167,7 @@ impl Room {
             boundaries: BTreeMap::new(),
             versions: Default::default(),
             last_ts: None,
-            written: 0,
+            waiting: Vec::new(),
         }
     }
 
@@ -186,27 +190,31 @@ impl Room {
         self.members.push((user, member));
     }
 
-    fn add_message(&mut self, saved: &SavedMessage, is_archived: bool, lines: &mut Vec<String>) {
-        let ts_ms = saved.message.ts_ms;
-        let imported = imported_version(Version::at_ms(ts_ms), self.versions.1);
-        self.advance(saved.version, imported);
+    fn add_message(&mut self, saved: SavedMessage, is_archived: bool, lines: &mut Vec<String>) {
         // The messages that belong only in the archive predate all read positions.
-        let number = if is_archived {
-            0
-        } else if saved.number == 0 {
-            self.written + 1
-        } else {
-            saved.number
-        };
-        self.lines_before(number, lines);
-        self.written = self.written.max(saved.number);
-        lines.push(message_line(self.stream.as_str(), saved));
-        self.last_ts = Some(ts_ms);
+        let number = if is_archived { 0 } else { saved.number };
+        self.waiting.push(saved);
+        if is_archived || number > 0 || self.waiting.len() > WAITING_MAX {
+            self.write_waiting(number, lines);
+        }
     }
 
-    /// Returns the lines that follow the last message.
+    /// Adds the lines of the waiting messages, as if they all had this number.
+    fn write_waiting(&mut self, number: Number, lines: &mut Vec<String>) {
+        for saved in std::mem::take(&mut self.waiting) {
+            let ts_ms = saved.message.ts_ms;
+            let imported = imported_version(Version::at_ms(ts_ms), self.versions.1);
+            self.advance(saved.version, imported);
+            self.lines_before(number, lines);
+            lines.push(message_line(self.stream.as_str(), &saved));
+            self.last_ts = Some(ts_ms);
+        }
+    }
+
+    /// Returns the remaining lines.
     fn end(mut self) -> Vec<String> {
         let mut lines = Vec::new();
+        self.write_waiting(Number::MAX, &mut lines);
         self.advance(Version(u64::MAX), Version(u64::MAX));
         self.lines_before(Number::MAX, &mut lines);
         lines
@@ -250,65 +258,78 @@ impl Room {
 mod tests {
     use ringpost::id::RoomName;
     use ringpost_chat::features::import::lines::{Item, parse};
-    use serde_json::json;
+    use ringpost_chat::{MemberDetails, Permissions};
+    use serde_json::{Value as Json, json};
 
     use super::*;
 
     const BASE_MS: u64 = 1_700_000_000_000;
 
-    /// Exports messages, each given by its timestamp in ms and its version in µs, and a member whose
-    /// history starts at 5,500 µs. Returns where it starts after an import. All are relative to
-    /// [`BASE_MS`].
-    fn boundary(messages: &[(u64, u64)], is_silent: bool) -> u64 {
-        let version = |us| Version(Version::at_ms(BASE_MS).0 + us);
-        let numbers = |count| if is_silent { 0 } else { count as Number };
+    fn version(us: u64) -> Version {
+        Version(Version::at_ms(BASE_MS).0 + us)
+    }
+
+    /// Exports a room with one member, who was added at 5,500 µs and has read up to the number
+    /// `count`. A message is given by its timestamp in ms, its version in µs, and its number. Times
+    /// are relative to [`BASE_MS`]. Returns the member's line.
+    fn member(hides_history: bool, count: Number, messages: &[(u64, u64, Number)]) -> Json {
         let mut room = Room::new(StreamKey::Room(RoomName::new("r").unwrap()));
-        room.last = Some(numbers(messages.len()));
+        room.last = Some(messages.last().map_or(0, |(.., number)| *number));
         let member = MembershipRecord {
-            permissions: ringpost_chat::Permissions::default(),
-            hides_history: true,
+            permissions: Permissions::default(),
+            hides_history,
             since: version(5500),
             read: 0,
-            count: numbers(messages.partition_point(|(_, us)| *us < 5500)),
+            count,
             has_read: false,
             is_pending: false,
             notice: 0,
-            details: ringpost_chat::MemberDetails::default().into(),
+            details: MemberDetails::default().into(),
         };
         room.add_member(UserId::new("bob").unwrap(), member);
 
         let mut lines = Vec::new();
-        for (index, (ms, us)) in messages.iter().enumerate() {
+        for &(ms, us, number) in messages {
             let line = json!({"type": "message", "room": "r", "from": "ann", "id": "m",
                 "ts": BASE_MS + ms, "body": 1});
             let Ok((_, Item::Message(mut saved))) = parse(&line.to_string(), 2 * BASE_MS) else {
                 panic!("not a message");
             };
-            (saved.version, saved.number) = (version(*us), numbers(index + 1));
-            room.add_message(&saved, false, &mut lines);
+            (saved.version, saved.number) = (version(us), number);
+            room.add_message(saved, false, &mut lines);
         }
         lines.extend(room.end());
-        let line = lines.iter().find(|line| line.contains("bob")).unwrap();
-        let line: serde_json::Value = serde_json::from_str(line).unwrap();
-        let field = |name: &str| line[name].as_u64().unwrap_or(0);
-        (field("added_ts") - BASE_MS) * 1000 + field("added_after")
+        let line = lines.iter().find(|line| line.contains("bob"));
+        serde_json::from_str(line.unwrap()).unwrap()
     }
 
     #[test]
     fn hidden_history_ends_at_the_same_message_after_an_import() {
-        for (messages, expected) in [
-            (&[][..], 5000),
-            (&[(4, 4100), (6, 6100)], 5000),
-            (&[(5, 5100), (5, 5200), (5, 5600)], 5002),
-            (&[(5, 5100)], 5001),
+        for (count, messages, expected_us) in [
+            (0, &[][..], 5000),
+            (1, &[(4, 4100, 1), (6, 6100, 2)], 5000),
+            (1, &[(5, 5100, 1)], 5001),
+            (2, &[(5, 5100, 1), (5, 5200, 2), (5, 5600, 3)], 5002),
+            (0, &[(5, 5100, 1), (5, 5200, 2), (5, 5600, 3)], 5002),
+            (1, &[(5, 5100, 1), (5, 5200, 0), (5, 5600, 2)], 5002),
             // The second message was in flight while the member was added.
-            (&[(2, 2100), (3, 5600)], 3000),
+            (1, &[(2, 2100, 1), (3, 5600, 2)], 3000),
             // The sender's clock is ahead.
-            (&[(8, 5100), (9, 6100)], 8001),
+            (1, &[(8, 5100, 1), (9, 6100, 2)], 8001),
         ] {
-            for is_silent in [false, true] {
-                assert_eq!(boundary(messages, is_silent), expected, "{messages:?}");
-            }
+            let line = member(true, count, messages);
+            let field = |name: &str| line[name].as_u64().unwrap_or(0);
+            let since = Version::at_ms(field("added_ts")).0 + field("added_after");
+            assert_eq!(Version(since), version(expected_us), "{messages:?}");
+        }
+    }
+
+    #[test]
+    fn a_silent_message_is_unread_if_the_next_message_is() {
+        // The messages with the numbers 2 to 4 have been erased.
+        let messages = [(6, 6000, 1), (7, 7000, 0), (8, 8000, 5)];
+        for count in [1, 3] {
+            assert_eq!(member(false, count, &messages)["read"], BASE_MS + 6);
         }
     }
 }
