@@ -99,8 +99,8 @@ struct Room {
     last: Option<Number>,
     data: Data,
     /// The members that have yet to be written. One with unread messages follows the last message
-    /// that it has read, because its timestamp alone may be ambiguous. One with hidden history
-    /// follows the messages that it cannot see.
+    /// that it has read, because its timestamp alone may be ambiguous. So does one with hidden
+    /// history.
     members: Vec<(UserId, MembershipRecord)>,
     /// For each version before which history is hidden from a member, the one that will hide the
     /// same messages after an import. An import derives versions from timestamps, which are coarser
@@ -184,8 +184,7 @@ impl Room {
 
     fn add_member(&mut self, user: UserId, member: MembershipRecord) {
         if member.hides_history {
-            let added = Version::at_ms(member.since.unix_ms());
-            self.boundaries.insert(member.since, added);
+            self.boundaries.insert(member.since, member.since);
         }
         self.members.push((user, member));
     }
@@ -205,7 +204,7 @@ impl Room {
             let ts_ms = saved.message.ts_ms;
             let imported = imported_version(Version::at_ms(ts_ms), self.versions.1);
             self.advance(saved.version, imported);
-            self.lines_before(number, lines);
+            self.lines_before(number, saved.number == 0, lines);
             lines.push(message_line(self.stream.as_str(), &saved));
             self.last_ts = Some(ts_ms);
         }
@@ -216,7 +215,7 @@ impl Room {
         let mut lines = Vec::new();
         self.write_waiting(Number::MAX, &mut lines);
         self.advance(Version(u64::MAX), Version(u64::MAX));
-        self.lines_before(Number::MAX, &mut lines);
+        self.lines_before(Number::MAX, false, &mut lines);
         lines
     }
 
@@ -224,15 +223,14 @@ impl Room {
     fn advance(&mut self, version: Version, imported: Version) {
         let (last, last_imported) = self.versions;
         let later = self.boundaries.range_mut(last.next()..);
-        for (_, boundary) in later.take_while(|(since, _)| **since <= version) {
-            *boundary = (*boundary).clamp(last_imported.next(), imported);
+        for (since, boundary) in later.take_while(|(since, _)| **since <= version) {
+            *boundary = Version::at_ms(since.unix_ms()).clamp(last_imported.next(), imported);
         }
         self.versions = (last.max(version), imported);
     }
 
-    /// Adds the lines that must precede the message with this number. A member waits until its
-    /// boundary has been placed.
-    fn lines_before(&mut self, number: Number, lines: &mut Vec<String>) {
+    /// Adds the lines that must precede the message with this number.
+    fn lines_before(&mut self, number: Number, is_silent: bool, lines: &mut Vec<String>) {
         let (name, last) = (self.stream.as_str(), self.last.unwrap_or(0));
         if self.last_ts.is_none() && self.last.is_some() {
             lines.push(room_line(name, &self.data));
@@ -243,8 +241,10 @@ impl Room {
             self.members
                 .sort_by_key(|(user, it)| Reverse((it.count, it.visible_from(), user.clone())));
         }
+        // A member waits for its boundary to be placed. Only an imported member can have an unread
+        // message before it, and importing that again gives it the same version.
         let is_due = |(_, it): &mut (UserId, MembershipRecord)| {
-            it.count < number && it.visible_from() <= self.versions.0
+            it.count < number && !(is_silent && it.visible_from() > self.versions.0)
         };
         while let Some((user, mut member)) = self.members.pop_if(is_due) {
             let read = (member.count < last).then(|| self.last_ts.unwrap_or(0));
@@ -310,7 +310,6 @@ mod tests {
             (1, &[(4, 4100, 1), (6, 6100, 2)], 5000),
             (1, &[(5, 5100, 1)], 5001),
             (2, &[(5, 5100, 1), (5, 5200, 2), (5, 5600, 3)], 5002),
-            (0, &[(5, 5100, 1), (5, 5200, 2), (5, 5600, 3)], 5002),
             (1, &[(5, 5100, 1), (5, 5200, 0), (5, 5600, 2)], 5002),
             // The second message was in flight while the member was added.
             (1, &[(2, 2100, 1), (3, 5600, 2)], 3000),

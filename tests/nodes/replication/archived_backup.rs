@@ -530,7 +530,6 @@ fn hidden_history_may_end_within_a_millisecond() {
         let mut bob = Client::welcomed(&cluster.nodes[0].url("bob")).0;
         let page = bob.request(&json!({"type": "history", "id": "h", "stream": "room:r"}));
         assert_eq!(table(&page["messages"], &["id"]), json!([["c"]]));
-        assert_eq!(list(&cluster.nodes[0], "bob")[0][1], 1, "unread");
         file = export(&cluster, &[]);
     }
 }

@@ -209,16 +209,14 @@ fn read_through(member: &MembershipRecord, version: Version) -> Version {
     }
 }
 
-/// Returns a membership whose read position has advanced over the messages up to `through`, and over
-/// those that are hidden from it. Unread messages count as notified, so that they never trigger a
-/// push notification.
+/// Returns a membership whose read position has advanced over the messages up to `through`. Unread
+/// messages count as notified, so that they never trigger a push notification.
 fn advanced(
     replica: &Replica,
     room: &StreamKey,
     member: &MembershipRecord,
     through: Version,
 ) -> MembershipRecord {
-    let through = through.max(Version(member.visible_from().0.saturating_sub(1)));
     let stored = replica.stream(room).and_then(|stream| {
         let end = stream
             .entries
