@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::features::conversation::Conversation;
 use crate::features::conversation::may_have_lost_members;
-use crate::features::{room_index, tally};
+use crate::features::{read_positions, room_index, tally};
 use crate::model::{
     Data, Details, Grant, Key, MEMBER_DATA_BYTES_MAX, MembershipRecord, Operation, Permissions,
     SendCondition, Version, Versioned, membership, size_of_member,
@@ -366,7 +366,7 @@ pub fn add_member_operation(
         .rows()
         .member_record(room, &key)
         .map_or_else(new, |(record, _)| record.clone());
-    let record = MembershipRecord {
+    let mut record = MembershipRecord {
         permissions: grant.permissions.unwrap_or(before.permissions),
         hides_history: grant.hides_history.unwrap_or(before.hides_history),
         is_pending: true,
@@ -376,6 +376,11 @@ pub fn add_member_operation(
         },
         ..before
     };
+    // An imported member may have unread messages from before it was added.
+    let has_unread = record.count < tally::last_number(replica, room);
+    if record.hides_history && !before.hides_history && has_unread {
+        record = read_positions::skip(replica, room, &record, Version::default());
+    }
     Operation::put(room, key, Versioned::member(record, version))
 }
 

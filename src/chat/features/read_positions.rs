@@ -12,7 +12,9 @@ use ringpost_replication::{Millis, Offset, Position};
 use serde::{Deserialize, Serialize};
 
 use crate::features::{archived_rows, events, retention, tally};
-use crate::model::{Key, MembershipRecord, Number, Operation, ReadMark, Row, Value, Versioned};
+use crate::model::{
+    Key, MembershipRecord, Number, Operation, ReadMark, Row, Value, Version, Versioned,
+};
 use crate::state::Replica;
 use crate::transaction::command::Command;
 use crate::transaction::{Event, FollowUp, Mode, Transaction};
@@ -198,6 +200,34 @@ pub(crate) fn advanced(
         ..*before
     };
     (record != *before).then(|| Versioned::member(record, version))
+}
+
+/// Returns a membership whose read position has advanced over the messages up to a version, and over
+/// those that are hidden from it. It may stop short of that among messages that are no longer stored.
+pub(crate) fn skip(
+    replica: &Replica,
+    room: &StreamKey,
+    member: &MembershipRecord,
+    through: Version,
+) -> MembershipRecord {
+    let is_skipped = |version| version <= through || version < member.visible_from();
+    let stored = replica.stream(room).and_then(|stream| {
+        let end = stream
+            .entries
+            .partition_point(|entry| is_skipped(entry.version));
+        Some(stream.entries[end.checked_sub(1)?].offset)
+    });
+    let trail = replica.rows().tally(room).map(|tally| &tally.trail[..]);
+    let mut dropped = trail.unwrap_or_default().iter();
+    let dropped = dropped.rfind(|point| is_skipped(point.newest));
+    let read = stored.max(dropped.map(|point| point.offset)).unwrap_or(0);
+    let count = tally::number_at(replica, room, read).max(member.count);
+    MembershipRecord {
+        read: read.max(member.read),
+        count,
+        details: member.details.between(count, Number::MAX),
+        ..*member
+    }
 }
 
 /// Archives the memberships that may have new read positions, if that is due. `is_saved` tells

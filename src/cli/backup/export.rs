@@ -184,7 +184,8 @@ impl Room {
 
     fn add_member(&mut self, user: UserId, member: MembershipRecord) {
         if member.hides_history {
-            self.boundaries.insert(member.since, member.since);
+            let added = Version::at_ms(member.since.unix_ms());
+            self.boundaries.insert(member.since, added);
         }
         self.members.push((user, member));
     }
@@ -204,7 +205,7 @@ impl Room {
             let ts_ms = saved.message.ts_ms;
             let imported = imported_version(Version::at_ms(ts_ms), self.versions.1);
             self.advance(saved.version, imported);
-            self.lines_before(number, saved.number == 0, lines);
+            self.lines_before(number, lines);
             lines.push(message_line(self.stream.as_str(), &saved));
             self.last_ts = Some(ts_ms);
         }
@@ -215,7 +216,7 @@ impl Room {
         let mut lines = Vec::new();
         self.write_waiting(Number::MAX, &mut lines);
         self.advance(Version(u64::MAX), Version(u64::MAX));
-        self.lines_before(Number::MAX, false, &mut lines);
+        self.lines_before(Number::MAX, &mut lines);
         lines
     }
 
@@ -223,14 +224,14 @@ impl Room {
     fn advance(&mut self, version: Version, imported: Version) {
         let (last, last_imported) = self.versions;
         let later = self.boundaries.range_mut(last.next()..);
-        for (since, boundary) in later.take_while(|(since, _)| **since <= version) {
-            *boundary = Version::at_ms(since.unix_ms()).clamp(last_imported.next(), imported);
+        for (_, boundary) in later.take_while(|(since, _)| **since <= version) {
+            *boundary = (*boundary).clamp(last_imported.next(), imported);
         }
         self.versions = (last.max(version), imported);
     }
 
     /// Adds the lines that must precede the message with this number.
-    fn lines_before(&mut self, number: Number, is_silent: bool, lines: &mut Vec<String>) {
+    fn lines_before(&mut self, number: Number, lines: &mut Vec<String>) {
         let (name, last) = (self.stream.as_str(), self.last.unwrap_or(0));
         if self.last_ts.is_none() && self.last.is_some() {
             lines.push(room_line(name, &self.data));
@@ -241,10 +242,9 @@ impl Room {
             self.members
                 .sort_by_key(|(user, it)| Reverse((it.count, it.visible_from(), user.clone())));
         }
-        // A member waits for its boundary to be placed. Only an imported member can have an unread
-        // message before it, and importing that again gives it the same version.
+        // A member also waits for its boundary to be placed.
         let is_due = |(_, it): &mut (UserId, MembershipRecord)| {
-            it.count < number && !(is_silent && it.visible_from() > self.versions.0)
+            it.count < number && it.visible_from() <= self.versions.0
         };
         while let Some((user, mut member)) = self.members.pop_if(is_due) {
             let read = (member.count < last).then(|| self.last_ts.unwrap_or(0));
@@ -310,6 +310,7 @@ mod tests {
             (1, &[(4, 4100, 1), (6, 6100, 2)], 5000),
             (1, &[(5, 5100, 1)], 5001),
             (2, &[(5, 5100, 1), (5, 5200, 2), (5, 5600, 3)], 5002),
+            (0, &[(5, 5100, 1), (5, 5200, 2), (5, 5600, 3)], 5002),
             (1, &[(5, 5100, 1), (5, 5200, 0), (5, 5600, 2)], 5002),
             // The second message was in flight while the member was added.
             (1, &[(2, 2100, 1), (3, 5600, 2)], 3000),

@@ -530,8 +530,27 @@ fn hidden_history_may_end_within_a_millisecond() {
         let mut bob = Client::welcomed(&cluster.nodes[0].url("bob")).0;
         let page = bob.request(&json!({"type": "history", "id": "h", "stream": "room:r"}));
         assert_eq!(table(&page["messages"], &["id"]), json!([["c"]]));
+        assert_eq!(list(&cluster.nodes[0], "bob")[0][1], 1, "unread");
         file = export(&cluster, &[]);
     }
+}
+
+#[test]
+fn hiding_history_from_an_imported_member_marks_it_as_read() {
+    let cluster = start(1, &[]);
+    let node = &cluster.nodes[0];
+    let bob = json!({"type": "member", "room": "r", "user": "bob", "read": 0});
+    let lines = [bob, message_line("r", "ann", "old", LONG_AGO)];
+    import(&cluster, &json_lines(&lines)).succeeded();
+    say(node, "r", "ann", &["new"]);
+    assert_eq!(list(node, "bob")[0][1], 2);
+    call(
+        node,
+        "PUT",
+        "rooms/r/members/bob",
+        &json!({"history": false}),
+    );
+    assert_eq!(list(node, "bob")[0][1], 1);
 }
 
 #[test]

@@ -22,10 +22,12 @@ use crate::context::Context;
 use crate::features::backup::SavedMessage;
 use crate::features::import_progress::Progress;
 use crate::features::room_data::RoomData;
-use crate::features::{TRIGGERS, activation, events, passivation, tally, unread_counts};
+use crate::features::{
+    TRIGGERS, activation, events, passivation, read_positions, tally, unread_counts,
+};
 use crate::model::{
-    Budget, Data, EventKind, FeedEvent, FeedFilter, Key, MembershipRecord, MessageKey, Number,
-    Operation, Sender, Table, Tally, Value, Version, Versioned, record, table,
+    Budget, Data, EventKind, FeedEvent, FeedFilter, Key, MembershipRecord, MessageKey, Operation,
+    Sender, Table, Tally, Value, Version, Versioned, record, table,
 };
 use crate::state::{Replica, State};
 use crate::transaction::Transaction;
@@ -217,23 +219,9 @@ fn advanced(
     member: &MembershipRecord,
     through: Version,
 ) -> MembershipRecord {
-    let stored = replica.stream(room).and_then(|stream| {
-        let end = stream
-            .entries
-            .partition_point(|entry| entry.version <= through);
-        Some(stream.entries[end.checked_sub(1)?].offset)
-    });
-    let trail = replica.rows().tally(room).map(|tally| &tally.trail[..]);
-    let mut dropped = trail.unwrap_or_default().iter();
-    let dropped = dropped.rfind(|point| point.newest <= through);
-    let read = stored.max(dropped.map(|point| point.offset)).unwrap_or(0);
-    let count = tally::number_at(replica, room, read).max(member.count);
     MembershipRecord {
-        read: read.max(member.read),
-        count,
         notice: replica.end() + 1,
-        details: member.details.between(count, Number::MAX),
-        ..*member
+        ..read_positions::skip(replica, room, member, through)
     }
 }
 
