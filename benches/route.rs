@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use criterion::{Criterion, criterion_group, criterion_main};
 use ringpost::id::{Generation, NodeId, StreamKey, UserId};
-use ringpost_cluster::ring::view::{Member, MemberState, View};
+use ringpost_cluster::ring::view::{Member, MemberState, Standing, View};
 use ringpost_cluster::ring::{Partitions, Seed};
 use ringpost_protocol::client::{Outgoing, RequestLimits, Shared, TransientMessages, json};
 use ringpost_protocol::link::{Contents, Envelope, Request};
@@ -36,6 +36,7 @@ fn view() -> View {
         restarts: false,
         unstable: None,
         app: None,
+        standing: Standing::FULL,
         disk: None,
         state: MemberState::Alive,
     });

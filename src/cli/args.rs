@@ -127,14 +127,16 @@ pub struct ServeArgs {
 /// Put your own HTTP or WebSocket server on the ring.
 ///
 /// Run one node beside each instance of your app. All requests with the same key, such as a user or
-/// a room, reach the same instance, whichever node they arrive at. When a key moves to another
-/// instance, its WebSockets are closed with 1012, so that their clients reconnect.
+/// a room, reach the same instance, whichever node they arrive at. When a key moves, its
+/// WebSockets are closed with 1012, and the old instance gets --handoff-delay to save it before the
+/// new one sees a request.
 ///
 /// Your app can send a request to any key's instance through /v1/keys/KEY/PATH on the admin port,
 /// and to all instances through /v1/all/PATH.
 ///
 /// Logs, the ready line and signals work as for `ringpost serve`. SIGTERM or SIGINT takes the node
-/// out of the ring, and closes its connections within 6 seconds.
+/// out of the ring and hands off its keys, which takes --handoff-delay and at most 10 seconds more.
+/// Keep the app running until the node has exited.
 #[derive(Debug, Args)]
 #[command(
     allow_negative_numbers = true,

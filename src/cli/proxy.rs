@@ -38,7 +38,7 @@ impl Supervised for ProxyNode {
         self.reload();
     }
 
-    /// A proxy node holds nothing, so an operator simply stops it.
+    /// A proxy node stores nothing, so an operator simply stops it.
     async fn dismissed(&self) {
         std::future::pending::<()>().await;
     }

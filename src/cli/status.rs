@@ -219,6 +219,23 @@ fn advice(cluster: &Value, address: &str) -> Vec<String> {
     )
 }
 
+/// Returns the lines about proxy nodes that have not joined.
+fn joining(cluster: &Value) -> Vec<String> {
+    let live = items(&cluster["members"]).filter(|member| member["state"] != "down");
+    let members = live.filter_map(|member| {
+        let id = text(&member["id"]);
+        if member["reached"] == false {
+            let peer = text(&member["peer"]);
+            Some(format!("unreached no peer has reached {id} at {peer}"))
+        } else {
+            (member["serving"] == false).then(|| format!("starting  {id} is not serving yet"))
+        }
+    });
+    let own = cluster["not_ready"].as_str();
+    let own = own.map(|reason| format!("ready     no: {reason}"));
+    own.into_iter().chain(members).collect()
+}
+
 /// Formats the response from `GET /v1/cluster`, which was fetched from the admin port `address`.
 fn render(cluster: &Value, address: &str) -> String {
     const COLUMNS: [&str; 9] = [
@@ -264,6 +281,7 @@ fn render(cluster: &Value, address: &str) -> String {
     let caveat = "note      a two-node cluster accepts no writes while either node is down";
     let lines = id
         .into_iter()
+        .chain(joining(cluster))
         .chain(incidents(cluster))
         .chain(availability(cluster))
         .chain(advice(cluster, address))

@@ -1,9 +1,9 @@
-//! This node's place in the cluster: what gossip reports, and whether the node may own keys.
+//! This node's place in the cluster: what gossip reports, and whether the node may take keys.
 //!
-//! A node starts out of the ring. It enters once it has [joined](Cluster::join) and its app has
-//! passed a check.
+//! A node starts out of the ring. It enters once it has [joined](Cluster::join), a peer has reached
+//! it, and its app has passed a check.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::io::ErrorKind;
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -11,41 +11,54 @@ use ringpost_base::id::Generation;
 use ringpost_base::metrics::counters::Counters;
 use ringpost_base::util::lock::locked;
 use ringpost_cluster::membership::Input;
-use ringpost_cluster::membership::seeds::FailedSeeds;
-use ringpost_cluster::ring::view::{AppState, MemberState, View};
+use ringpost_cluster::membership::seeds::{FailedSeeds, SeedReply};
+use ringpost_cluster::ring::view::{AppState, MemberState, Standing, View};
 use ringpost_net::peer::{Candidate, Command, Host, PeerGate, Slowdown};
 use ringpost_net::runtime::log_throttle::LogThrottle;
 use ringpost_net::runtime::supervisor::propagate_panic;
+use ringpost_net::runtime::tasks::Tasks;
 use ringpost_net::wire::proto::Caller;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{SetOnce, mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
+use tokio_util::task::TaskTracker;
 use tonic::Status;
 use tracing::{info, warn};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::config::ProxyConfig;
-use crate::rules::health::Health;
+use crate::holder::Holder;
+use crate::peers::Peers;
+use crate::rules::health::{Health, Refusals};
+use crate::rules::holds::{Ask, Holds};
+use crate::rules::joining::{Entry, Joining, Obstacle};
 use crate::rules::target::is_stopping;
 use crate::socket::is_exhaustion;
 use crate::upstream::check_app;
 
-/// How long no seed must have answered before a node serves on its own.
-const SEED_TIMEOUT: Duration = Duration::from_secs(10);
 const JOIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The pause between two checks of the app.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often to release the keys that are due to move, and to repeat unanswered questions.
+const HOLDS_TICK: Duration = Duration::from_millis(100);
+/// How long to wait for an answer, which can be 9 MB, before asking again.
+const ASK_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a node may be starting before it logs why.
+const JOIN_WARNING_DELAY: Duration = Duration::from_secs(12);
 
 pub struct Cluster {
     /// The latest view whose ring has been built.
     views: watch::Sender<Arc<View>>,
+    pub holder: Arc<Holder>,
+    /// Tracks what a stopping node waits for: client connections, responses and WebSockets.
+    pub in_progress: TaskTracker,
     pub counters: Arc<Counters>,
     slowdown: Slowdown,
     failed_seeds: Mutex<FailedSeeds>,
-    /// Why a seed has not accepted this node, which has never joined.
-    refusal: Mutex<Option<String>>,
-    /// Whether the node has joined, and has announced the result of its first check.
-    has_started: AtomicBool,
+    joining: Mutex<Joining>,
+    started_at: Instant,
+    /// Set once the result of the app's first check is on its way to gossip.
+    has_checked_app: SetOnce<()>,
     /// A hash of `--key`.
     key_sources: u64,
     key_mismatch_log: Mutex<LogThrottle>,
@@ -53,13 +66,17 @@ pub struct Cluster {
 
 impl Cluster {
     pub fn new(config: &ProxyConfig, view: Arc<View>) -> Self {
+        let holds = Holds::new(Arc::clone(&view), config.timing, rand::random());
         Self {
             views: watch::Sender::new(view),
+            holder: Holder::new(holds),
+            in_progress: TaskTracker::new(),
             counters: Arc::default(),
             slowdown: Slowdown::default(),
             failed_seeds: Mutex::default(),
-            refusal: Mutex::default(),
-            has_started: AtomicBool::new(false),
+            joining: Mutex::new(Joining::new(&config.node.seeds)),
+            started_at: Instant::now(),
+            has_checked_app: SetOnce::new(),
             key_sources: xxh3_64(format!("{:?}", config.keys).as_bytes()),
             key_mismatch_log: Mutex::default(),
         }
@@ -80,59 +97,101 @@ impl Cluster {
     pub async fn follow(&self, mut gossip: watch::Receiver<Arc<View>>) {
         while gossip.changed().await.is_ok() {
             let view = Arc::clone(&gossip.borrow_and_update());
+            let holder = Arc::clone(&self.holder);
             let building = tokio::task::spawn_blocking(move || {
                 LazyLock::force(&view.ring);
+                holder.with(|holds, now| holds.set_view(now, Arc::clone(&view)));
                 view
             });
             if let Ok(view) = propagate_panic(building.await) {
                 self.views.send_replace(view);
+                self.holder.has_questions.notify_one();
             }
         }
+    }
+
+    /// Runs the timers of this node's holds, and sends their questions. Never returns.
+    pub async fn tend_holds(self: &Arc<Self>, peers: &Arc<Peers>, tasks: &Tasks) {
+        loop {
+            let (asks, view) = self.holder.with(|holds, now| {
+                holds.tick(now);
+                (holds.take_asks(now), Arc::clone(holds.view()))
+            });
+            for ask in asks {
+                let (this, peers, view) = (Arc::clone(self), Arc::clone(peers), Arc::clone(&view));
+                tasks.spawn(async move { this.ask(&peers, &view, ask).await });
+            }
+            let _ = timeout(HOLDS_TICK, self.holder.has_questions.notified()).await;
+        }
+    }
+
+    async fn ask(&self, peers: &Peers, view: &View, ask: Ask) {
+        let (node, peer) = (&view.me, &ask.to.node);
+        let member = view.member(peer).expect("only members are asked");
+        let answer = timeout(ASK_TIMEOUT, peers.ask(member, &ask.question)).await;
+        let answer = answer.unwrap_or_else(|elapsed| Err(elapsed.into()));
+        let answer = answer.unwrap_or_else(|error| {
+            tracing::debug!(%node, %peer, %error, "cannot ask a peer which keys it holds");
+            None
+        });
+        let holder = &self.holder;
+        let keys = holder.with(|holds, now| holds.on_answer(now, &ask, answer));
+        holder.has_questions.notify_one();
+        if keys > 0 {
+            warn!(%node, %peer, keys,
+                "keys were on two instances, after a pause or a network partition: closing one copy");
+        }
+    }
+
+    fn standing(&self) -> Standing {
+        self.view().me().map_or(Standing::NONE, |me| me.standing)
     }
 
     /// Returns why this node cannot forward requests, or `None` if it can.
     pub fn why_not_ready(&self) -> Option<String> {
-        let view = self.view();
-        let reason = if is_stopping(&view) {
-            "the node is stopping"
-        } else if self.is_starting() {
-            match &*locked(&self.refusal) {
-                Some(reason) => return Some(format!("cannot join a seed: {reason}")),
-                None => "the node is looking for its seeds",
-            }
-        } else if view.ring.is_empty() {
-            "no node has a healthy app"
+        let standing = self.standing();
+        if is_stopping(&self.view()) {
+            Some("the node is stopping".to_owned())
+        } else if !standing.is_serving {
+            let obstacle = self.decide_entry().err();
+            Some(obstacle.map_or("the node is starting".to_owned(), |it| it.to_string()))
         } else {
-            return None;
-        };
-        Some(reason.to_owned())
+            (!standing.is_reached).then(|| Obstacle::Unreached.to_string())
+        }
     }
 
-    /// Waits until this node knows the other members, or can assume that there are none. Until
-    /// then, it would take every key for its own, and split those that are in use elsewhere.
-    async fn join(&self) {
-        let deadline = Instant::now() + SEED_TIMEOUT;
-        while !self.view().accepted {
-            sleep(JOIN_POLL_INTERVAL).await;
-            let seeds = self.failed_seeds();
-            let mut refusal = locked(&self.refusal);
-            // A refusal shows that a cluster exists, even if that seed goes away later.
-            if let Some((_, failure)) = seeds.list().find(|(_, failure)| failure.is_refusal) {
-                *refusal = Some(failure.reason.clone());
-            } else if refusal.is_none() && Instant::now() >= deadline {
-                warn!(node = %self.view().me, "no seed has answered: serving alone until one does");
-                return;
+    fn decide_entry(&self) -> Result<Entry, Obstacle> {
+        let (joining, now) = (locked(&self.joining), self.started_at.elapsed());
+        self.holder
+            .with(|holds, _| joining.decide(now, holds.view(), holds.awaited()))
+    }
+
+    /// Waits until this node may serve, and announces that it does.
+    pub async fn join(&self, gossip: &mpsc::Sender<Command>) {
+        // Otherwise, a node that is ready could still report a healthy app as down.
+        self.has_checked_app.wait().await;
+        let node = self.view().me.clone();
+        let mut log = LogThrottle::default();
+        loop {
+            match self.decide_entry() {
+                Ok(Entry::Joins) => break info!(%node, "joined a serving node"),
+                Ok(Entry::StartsRing) => break info!(%node, "started a ring: no node is serving"),
+                Err(reason) => {
+                    if self.started_at.elapsed() > JOIN_WARNING_DELAY && log.allow().is_some() {
+                        warn!(%node, %reason, "not serving yet");
+                    }
+                }
             }
+            sleep(JOIN_POLL_INTERVAL).await;
         }
+        // Fails only if the node has stopped.
+        let _ = gossip.send(Command::Input(Input::Serve)).await;
     }
 
-    /// Joins the cluster, and then checks the app and gossips its state forever.
-    pub async fn watch_app(&self, config: &ProxyConfig, gossip: mpsc::Sender<Command>) {
-        if !config.node.seeds.is_empty() {
-            self.join().await;
-        }
+    /// Checks the app and gossips its state. Never returns.
+    pub async fn watch_app(&self, config: &ProxyConfig, gossip: &mpsc::Sender<Command>) {
         let origin = Instant::now();
-        let mut health = Health::default();
+        let (mut health, mut refusals) = (Health::default(), Refusals::default());
         let mut announced = None;
         let mut full_log = LogThrottle::default();
         loop {
@@ -146,6 +205,10 @@ impl Cluster {
             if is_full && full_log.allow().is_some() {
                 warn!(node = %config.node.id, "out of local ports or file descriptors");
             }
+            let kind = error.as_ref().map(std::io::Error::kind);
+            if refusals.record(kind == Some(ErrorKind::ConnectionRefused), origin.elapsed()) {
+                self.holder.with(|holds, _| holds.release_all());
+            }
             let state = health.record(error.is_none() || is_full, started, origin.elapsed());
             if announced.replace(state) != Some(state) {
                 log_app_state(
@@ -155,9 +218,7 @@ impl Cluster {
                 );
                 // Fails only if the node has stopped.
                 let _ = gossip.send(Command::Input(Input::App(state))).await;
-                let is_announced = |view: &View| view.me().is_some_and(|me| me.app == Some(state));
-                self.until(is_announced).await;
-                self.has_started.store(true, Ordering::Relaxed);
+                let _ = self.has_checked_app.set(());
             }
             sleep(CHECK_INTERVAL).await;
         }
@@ -169,7 +230,7 @@ fn log_app_state(config: &ProxyConfig, state: AppState, reason: Option<&str>) {
     match state {
         AppState::Passing => info!(%node, app, "the app is healthy"),
         AppState::Failing => warn!(%node, app, reason, "the app failed a check"),
-        AppState::Down => warn!(%node, app, reason, "the app is down: this node owns no keys"),
+        AppState::Down => warn!(%node, app, reason, "the app is down: this node gets no new keys"),
     }
 }
 
@@ -202,7 +263,7 @@ impl Host for Cluster {
     }
 
     fn is_starting(&self) -> bool {
-        !self.has_started.load(Ordering::Relaxed)
+        !self.standing().is_serving
     }
 
     fn is_alone(&self) -> bool {
@@ -211,8 +272,9 @@ impl Host for Cluster {
         others.all(|member| member.state == MemberState::Down)
     }
 
-    /// The only seed must wait too: after a restart, the other nodes are about to call it.
-    fn on_own_seed(&self) {}
+    fn on_seed_replies(&self, seed: &str, replies: Vec<(String, SeedReply)>) {
+        locked(&self.joining).record(self.started_at.elapsed(), seed, replies);
+    }
 
     fn describe(&self, caller: &mut Caller) {
         caller.key_sources = self.key_sources;

@@ -1,15 +1,17 @@
 //! The settings of a proxy node: a few of its own, and those of `serve` that concern any node.
 
-use std::net::SocketAddr;
+use std::net::{SocketAddr, ToSocketAddrs as _};
+use std::time::Duration;
 
 use clap::error::ErrorKind;
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 use hyper::Uri;
 use ringpost_base::config::address::dialable_host;
-use ringpost_base::config::{Config, ConfigError, Redirect, parts};
+use ringpost_base::config::{Config, ConfigError, Redirect, parse_duration, parts};
 use ringpost_base::id::{NODE_ID_BYTES_MAX, NodeId};
 use ringpost_cluster::ring::Partitions;
 
+use crate::rules::holds::Timing;
 use crate::rules::key::{InvalidSource, KeySource};
 
 /// The settings that `proxy` shares with `serve`.
@@ -64,6 +66,18 @@ pub struct ProxySettings {
     #[arg(long, env = "RINGPOST_HEALTH_PATH", value_name = "PATH", value_parser = health_path)]
     health_path: Option<Uri>,
 
+    /// Time between a key's last connection on one instance and its first on the next. Your app must
+    /// save and unload the key within it. Default: 3s
+    #[arg(long, env = "RINGPOST_HANDOFF_DELAY", value_name = "TIME", value_parser = handoff_delay,
+          default_value = "3s", hide_default_value = true)]
+    handoff_delay: Duration,
+
+    /// Time within which keys that are in use move to a new node, or "never" if your app cannot save
+    /// and unload them. They move during its second half. Default: 2m
+    #[arg(long, env = "RINGPOST_REBALANCE", value_name = "TIME|never", value_parser = rebalance,
+          default_value = "2m", hide_default_value = true)]
+    rebalance: Rebalance,
+
     /// Unique name of this node in the cluster. Default: HOST-PORT of its peer address
     #[arg(long, env = "RINGPOST_ID", value_name = "NAME", value_parser = NodeId::new,
           help_heading = "Node")]
@@ -83,6 +97,25 @@ fn key_sources(text: &str) -> Result<KeySources, InvalidSource> {
     (!sources.is_empty())
         .then_some(KeySources(sources))
         .ok_or(InvalidSource)
+}
+
+/// The value of `--rebalance`, which is `None` for "never".
+#[derive(Debug, Clone, Copy)]
+struct Rebalance(Option<Duration>);
+
+fn up_to_a_day(text: &str) -> Option<Duration> {
+    let time = parse_duration(text).ok();
+    time.filter(|time| *time <= Duration::from_secs(24 * 60 * 60))
+}
+
+fn handoff_delay(text: &str) -> Result<Duration, &'static str> {
+    up_to_a_day(text).ok_or("it must be a duration of at most 24h, such as 500ms or 3s")
+}
+
+fn rebalance(text: &str) -> Result<Rebalance, &'static str> {
+    const INVALID: &str = "it must be never, or a duration of at most 24h, such as 30s or 2m";
+    let period = (text != "never").then(|| up_to_a_day(text).ok_or(INVALID));
+    period.transpose().map(Rebalance)
 }
 
 fn upstream(text: &str) -> Result<String, &'static str> {
@@ -152,6 +185,7 @@ pub struct ProxyConfig {
     pub upstream: String,
     pub keys: Vec<KeySource>,
     pub health_path: Option<Uri>,
+    pub timing: Timing,
     /// The value of `--id`. [`Self::resolve_id`] sets the ID that the node uses.
     id: Option<NodeId>,
     pub node: Config,
@@ -171,6 +205,10 @@ impl From<ProxySettings> for ProxyConfig {
             upstream: args.upstream,
             keys: args.key.into_iter().flat_map(|sources| sources.0).collect(),
             health_path: args.health_path,
+            timing: Timing {
+                handoff_delay: args.handoff_delay,
+                rebalance: args.rebalance.0,
+            },
             id: args.id,
             node,
         }
@@ -196,7 +234,27 @@ impl ProxyConfig {
             let reason = "this node listens there itself; the app needs a port of its own";
             return Err(ConfigError::new("upstream", &self.upstream, reason));
         }
-        Ok(())
+        self.check_peer_address()
+    }
+
+    /// Rejects a loopback peer address if a seed is on another machine, which could never call it.
+    fn check_peer_address(&self) -> Result<(), ConfigError> {
+        let (flag, peer) = match &self.node.advertise_peer {
+            Some(peer) => ("advertise-peer", peer.clone()),
+            None => ("peer-listen", self.node.peer_listen.to_string()),
+        };
+        if is_loopback(&peer) != Some(true) {
+            return Ok(());
+        }
+        let mut seeds = self.node.seeds.iter();
+        let Some(seed) = seeds.find(|seed| is_loopback(seed) == Some(false)) else {
+            return Ok(());
+        };
+        let reason = format!(
+            "the seed {seed} could not reach this node at a loopback address; use this machine's \
+             private address"
+        );
+        Err(ConfigError::new(flag, &peer, reason))
     }
 
     /// Sets the node's ID, given the address that the peer port is bound to.
@@ -205,6 +263,12 @@ impl ProxyConfig {
         let peer = advertised.unwrap_or_else(|| bound.to_string());
         self.node.id = self.id.clone().unwrap_or_else(|| default_id(&peer));
     }
+}
+
+/// Returns whether `host:port` is a loopback address, or `None` if its name does not resolve.
+fn is_loopback(address: &str) -> Option<bool> {
+    let mut addresses = address.to_socket_addrs().ok()?;
+    Some(addresses.any(|address| address.ip().to_canonical().is_loopback()))
 }
 
 /// Turns `host:port` into `HOST-PORT`. A long name keeps its start, which identifies the machine.

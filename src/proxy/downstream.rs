@@ -24,6 +24,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::error::Error;
 use crate::forward::{Forwarder, Reply};
+use crate::rules::headers::wants_event_stream;
 use crate::rules::target::is_stopping;
 use crate::socket::{Lent, Socket};
 use crate::tunnel::{GRACE, Tunnel, Upgraded};
@@ -31,7 +32,8 @@ use crate::tunnel::{GRACE, Tunnel, Upgraded};
 /// How long a connection may wait for a further request. Load balancers commonly give up on theirs
 /// after 60 s, and must be the first to do so. nginx has the same default.
 const KEEP_ALIVE: Duration = Duration::from_secs(75);
-const HANG_UP_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// How often to look for a connection that is stuck in a way that wakes nobody.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Responds to the requests of one connection. It is dropped when that connection closes.
 pub trait Handler: Send + Sync {
@@ -41,6 +43,11 @@ pub trait Handler: Send + Sync {
         request: Request<Incoming>,
         reset: &'a CancellationToken,
     ) -> BoxFuture<'a, Result<Reply, Error>>;
+
+    /// Returns whether the connection must be reset, because it is holding up a release.
+    fn delays_release(&self) -> bool {
+        false
+    }
 }
 
 /// How a port treats its connections.
@@ -64,9 +71,11 @@ pub async fn serve(
     let (has_request, reset) = (CancellationToken::new(), CancellationToken::new());
     let service = service_fn(|request| {
         has_request.cancel();
-        handler.handle(request, &reset).map(|result| {
-            let reply = result.unwrap_or_else(|error| error.into_response().into());
-            *locked(&upgrade) = reply.upgrade;
+        let wants_events = wants_event_stream(&request);
+        let upgrade = &upgrade;
+        handler.handle(request, &reset).map(move |result| {
+            let reply = result.unwrap_or_else(|error| error.into_response(wants_events).into());
+            *locked(upgrade) = reply.upgrade;
             Ok::<_, Infallible>(reply.response)
         })
     });
@@ -96,11 +105,16 @@ pub async fn serve(
             () = &mut stopping, if policy.closes_on_stop => {
                 std::pin::Pin::new(&mut connection).graceful_shutdown();
             }
-            // hyper stops reading once it holds bytes of the next request or of an unread body. It
-            // would then keep a long poll open forever for a client that has gone.
-            () = sleep(HANG_UP_CHECK_INTERVAL) => if locked(&socket).has_hung_up() {
-                break false;
-            },
+            () = sleep(CHECK_INTERVAL) => {
+                // hyper stops reading once it holds bytes of the next request or of an unread body.
+                // It would then keep a long poll open forever for a client that has gone.
+                let has_hung_up = locked(&socket).has_hung_up();
+                // A client that reads nothing can keep its 101 from being written.
+                let is_stuck = locked(&upgrade).as_ref().is_some_and(|it| it.1.delays_release());
+                if has_hung_up || is_stuck || handler.delays_release() {
+                    break false;
+                }
+            }
             Err(_) = &mut first_request => return,
             () = reset.cancelled() => break false,
         }
@@ -113,7 +127,7 @@ pub async fn serve(
         // A clean close could make a truncated response look complete.
         _ if !is_intact => socket.reset_on_drop(),
         None => linger(socket).await,
-        Some((server, lease)) => {
+        Some((server, mut lease)) => {
             let mut tunnel = Tunnel::new(
                 Upgraded {
                     socket,
@@ -124,7 +138,7 @@ pub async fn serve(
             // This task is large, so let it end. The handler keeps the connection counted.
             let forwarder = Arc::clone(node);
             node.tasks.spawn(async move {
-                forwarder.relay(&mut tunnel, &lease).await;
+                forwarder.relay(&mut tunnel, &mut lease).await;
                 drop(handler);
             });
         }

@@ -3,9 +3,13 @@
 use bytes::Bytes;
 use http_body_util::combinators::BoxBody;
 use http_body_util::{BodyExt as _, Full};
-use hyper::header::{CONNECTION, CONTENT_TYPE, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
+use hyper::header::{
+    CACHE_CONTROL, CONNECTION, CONTENT_TYPE, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE,
+};
 use hyper::{Response, StatusCode};
 use ringpost_base::limits::admission::Limit;
+
+use crate::rules::headers::EVENT_STREAM;
 
 /// The body of a request or response: either streamed from the previous hop, or our own.
 pub type Body = BoxBody<Bytes, hyper::Error>;
@@ -35,6 +39,8 @@ pub enum Error {
     AddressOverLimit,
     #[error("no app is available, and none has seen this request: try again")]
     Unavailable,
+    #[error("the node for this key holds too many keys, and no app has seen this request")]
+    TooManyKeys,
     /// The app may have acted on the request, so only its sender can decide to repeat it.
     #[error("the app may have seen this request, but {0}")]
     Failed(&'static str),
@@ -50,7 +56,8 @@ impl From<Limit> for Error {
 }
 
 impl Error {
-    pub fn into_response(self) -> Response<Body> {
+    /// Returns the response to a request, which may have been for an event stream.
+    pub fn into_response(self, wants_event_stream: bool) -> Response<Body> {
         let (status, header) = match self {
             Self::BadRequest(_) => (StatusCode::BAD_REQUEST, None),
             Self::Unauthorized => (StatusCode::UNAUTHORIZED, Some((WWW_AUTHENTICATE, "Bearer"))),
@@ -59,11 +66,23 @@ impl Error {
             Self::TooLarge(_) => (StatusCode::PAYLOAD_TOO_LARGE, None),
             Self::NodeFull => (StatusCode::SERVICE_UNAVAILABLE, Some((CONNECTION, "close"))),
             Self::AddressOverLimit => (StatusCode::TOO_MANY_REQUESTS, Some((CONNECTION, "close"))),
-            Self::Unavailable => (StatusCode::SERVICE_UNAVAILABLE, Some((RETRY_AFTER, "1"))),
+            Self::Unavailable | Self::TooManyKeys => {
+                (StatusCode::SERVICE_UNAVAILABLE, Some((RETRY_AFTER, "1")))
+            }
             Self::Failed(_) => (StatusCode::BAD_GATEWAY, None),
         };
         // The prefix tells our errors from the app's.
-        let mut response = text(status, format!("ringpost: {self}\n"));
+        let mut response = if wants_event_stream && status.is_server_error() {
+            // A browser reconnects after a stream that holds only a comment, but never after an
+            // error status.
+            let comment = format!(": ringpost: {self}\n\n");
+            let mut response = respond(StatusCode::OK, EVENT_STREAM, comment);
+            let no_store = HeaderValue::from_static("no-store");
+            response.headers_mut().insert(CACHE_CONTROL, no_store);
+            response
+        } else {
+            text(status, format!("ringpost: {self}\n"))
+        };
         let header = header.map(|(name, value)| (name, HeaderValue::from_static(value)));
         response.headers_mut().extend(header);
         response

@@ -1,68 +1,52 @@
 //! Takes a request to its target, in two steps.
 //!
 //! [`Forwarder::route`] finds a connection, and tries again for as long as no app can have seen the
-//! request. [`Forwarder::send`] then sends it, exactly once. The entry node and the owner run the
+//! request. [`Forwarder::send`] then sends it, exactly once. The entry node and the holder run the
 //! same code: the only difference is whether a [`Route`] leads to a peer or to the app.
 
-use std::io;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
-use http_body_util::BodyExt as _;
+use futures_util::StreamExt as _;
+use http_body_util::{BodyExt as _, BodyStream, StreamBody};
 use hyper::body::Incoming;
 use hyper::header::{CONNECTION, HeaderValue, UPGRADE};
 use hyper::{Request, Response, StatusCode};
 use ringpost_base::id::NodeId;
 use ringpost_base::metrics::gauges::Gauges;
 use ringpost_base::metrics::proxy::ProxyMetrics;
-use ringpost_base::util::backoff::Backoff;
-use ringpost_cluster::ring::view::{Member, View};
+use ringpost_cluster::ring::view::{Member, PeerId, View};
 use ringpost_net::runtime::tasks::Tasks;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
-use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use crate::cluster::Cluster;
 use crate::config::ProxyConfig;
 use crate::error::{Body, Error, full};
-use crate::rules::headers::prepare_response;
-use crate::rules::target::Target;
+use crate::holder::Hold;
+use crate::lease::Lease;
+use crate::peers::{Call, Peers};
+use crate::rules::headers::{has_event_stream, prepare_response, wants_event_stream};
+use crate::rules::search::Search;
+use crate::rules::target::{Key, Refusal, Target, any_members, is_gone, is_in_ring, is_stopping};
 use crate::tunnel::{GRACE, Tunnel, Upgraded};
-use crate::upstream::{Peers, Upstream};
-
-/// How long a request waits for an app. This outlasts the detection of a dead node (about 2 s) and
-/// of a dead app (about 6 s).
-pub const ROUTE_TIMEOUT: Duration = Duration::from_secs(10);
-const RETRY_DELAY_MIN: Duration = Duration::from_millis(20);
-const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
+use crate::upstream::Upstream;
 
 /// The state that all of a node's connections share.
 pub struct Forwarder {
     pub config: ProxyConfig,
     pub cluster: Arc<Cluster>,
-    pub peers: Peers,
+    pub peers: Arc<Peers>,
     pub metrics: ProxyMetrics,
     pub gauges: Arc<Gauges>,
     pub tasks: Tasks,
-    /// Tracks what a stopping node waits for: client connections, responses and WebSockets.
-    pub in_progress: TaskTracker,
 }
 
 /// A connection that is ready for one request.
 pub struct Route {
     upstream: Upstream,
-    lease: Lease,
-}
-
-/// What a connection is for, and which node it leads to. It is valid until the target moves.
-pub struct Lease {
-    target: Target,
-    node: NodeId,
-    /// When the target moved, if it has.
-    moved_at: OnceLock<Instant>,
-    _in_progress: TaskTrackerToken,
+    pub lease: Lease,
 }
 
 /// A response, and what becomes of the connection that it is sent on.
@@ -80,78 +64,141 @@ impl From<Response<Body>> for Reply {
 }
 
 impl Forwarder {
-    /// Finds a route to `target`, waiting up to [`ROUTE_TIMEOUT`] for the nodes to agree on one.
-    pub async fn route(&self, target: &Target) -> Result<Route, Error> {
-        let mut backoff = Backoff::spread(RETRY_DELAY_MIN, RETRY_DELAY_MIN, RETRY_DELAY_MAX);
-        let retrying = async {
-            loop {
-                let view = self.cluster.view();
-                if let Some(route) = self.try_route(target, &view).await {
-                    return route;
-                }
-                let has_changed = self
-                    .cluster
-                    .until(|new| !Arc::ptr_eq(&new.ring, &view.ring));
-                let _ = timeout(backoff.next(rand::random()), has_changed).await;
+    /// Finds a route for a request with this key, or for one without a key.
+    pub async fn route(&self, key: Option<Key>) -> Result<Route, Error> {
+        self.search(|view, node, referrer| async move {
+            if let Some(key) = key {
+                let member = view.member(&node).ok_or(Refusal::NotNow)?;
+                return self.offer(member, Target::Key(key), referrer).await;
             }
-        };
-        timeout(ROUTE_TIMEOUT, retrying).await.map_err(|_| {
-            self.metrics.unavailable.inc();
-            Error::Unavailable
+            for member in any_members(&view) {
+                if let Ok(route) = self.offer(member, Target::Any, None).await {
+                    return Ok(route);
+                }
+            }
+            Err(Refusal::NotNow)
         })
+        .await
     }
 
-    /// Tries each of the target's candidates once.
-    pub async fn try_route(&self, target: &Target, view: &View) -> Option<Route> {
-        for member in target.candidates(view) {
-            // A node that is paused or cut off never answers, so wait only until gossip says so.
-            let is_replaced = |view: &View| {
-                let mut candidates = target.candidates(view).into_iter();
-                !candidates.any(|other| other.id == member.id && other.peer == member.peer)
+    /// Finds the member that would get a request with this key, without creating a hold.
+    pub async fn locate(&self, key: Key) -> Result<Member, Error> {
+        self.search(|view, node, referrer| async move {
+            let member = view.member(&node).ok_or(Refusal::NotNow)?;
+            if node == view.me {
+                self.cluster.holder.locate(key, referrer.as_ref())?;
+            } else {
+                let upstream = self.call(member, &Call::Locate(key, referrer)).await?;
+                self.peers.keep(&node, upstream);
+            }
+            Ok(member.clone())
+        })
+        .await
+    }
+
+    /// Runs a [`Search`], calling `attempt` with the current view, the node to ask and its referrer.
+    async fn search<T, F: Future<Output = Result<T, Refusal>>>(
+        &self,
+        attempt: impl Fn(Arc<View>, NodeId, Option<NodeId>) -> F,
+    ) -> Result<T, Error> {
+        let started = Instant::now();
+        let mut search = Search::new(&self.config.node.id, self.config.timing.handoff_delay);
+        let mut stopped = std::pin::pin!(async {
+            self.cluster.until(is_stopping).await;
+            sleep(GRACE).await;
+        });
+        let mut pause = None;
+        let error = loop {
+            let deadline = started + search.timeout;
+            let step = async {
+                if let Some(pause) = pause.take() {
+                    self.pause(&mut search, pause).await;
+                }
+                let (node, referrer) = (search.node.clone(), search.referrer.clone());
+                attempt(self.cluster.view(), node, referrer).await
             };
             let result = tokio::select! {
-                result = self.connect(member, target) => result,
-                () = self.cluster.until(is_replaced) => continue,
+                biased;
+                result = step => result,
+                () = sleep_until(deadline) => break Error::Unavailable,
+                () = &mut stopped => break Error::Unavailable,
             };
             match result {
-                Ok(route) => return Some(route),
-                Err(error) => tracing::debug!(to = %member.id, %error, "cannot forward a request"),
+                Ok(found) => return Ok(found),
+                Err(Refusal::Full) => break Error::TooManyKeys,
+                Err(refusal) => pause = search.advance(&refusal, rand::random()),
             }
-        }
-        None
+        };
+        self.metrics.unavailable.inc();
+        Err(error)
     }
 
-    async fn connect(&self, member: &Member, target: &Target) -> io::Result<Route> {
-        let lease = Lease {
-            target: target.clone(),
-            node: member.id.clone(),
-            moved_at: OnceLock::new(),
-            _in_progress: self.in_progress.token(),
+    /// Waits for this long, or until the ring changes.
+    async fn pause(&self, search: &mut Search, pause: Duration) {
+        let view = self.cluster.view();
+        let has_changed = |new: &View| !Arc::ptr_eq(&new.ring, &view.ring);
+        if timeout(pause, self.cluster.until(has_changed))
+            .await
+            .is_ok()
+        {
+            search.on_ring_change();
+        }
+    }
+
+    /// Offers a request to one member, which may be this node.
+    pub async fn offer(
+        &self,
+        member: &Member,
+        target: Target,
+        referrer: Option<NodeId>,
+    ) -> Result<Route, Refusal> {
+        if member.id != self.config.node.id {
+            let lease = Lease::new(&self.cluster, Some(member.into()), None);
+            let upstream = self.call(member, &Call::Offer(target, referrer)).await?;
+            return Ok(Route { upstream, lease });
+        }
+        match target {
+            // This node's app is the last resort, even outside the ring.
+            Target::Any => self.connect(None).await,
+            _ => self.accept(&target, referrer.as_ref()).await,
+        }
+    }
+
+    async fn call(&self, member: &Member, call: &Call) -> Result<Upstream, Refusal> {
+        let process = PeerId::from(member);
+        tokio::select! {
+            biased;
+            // A node that is paused or cut off never answers, so wait only until gossip says so.
+            () = self.cluster.until(|view| is_gone(view, &process)) => Err(Refusal::NotNow),
+            result = self.peers.offer(member, call) => result,
+        }
+    }
+
+    /// Connects to the app if this node serves the target. It never forwards, so a request takes one
+    /// hop even while the nodes disagree.
+    pub async fn accept(
+        &self,
+        target: &Target,
+        referrer: Option<&NodeId>,
+    ) -> Result<Route, Refusal> {
+        let (holder, me) = (&self.cluster.holder, &self.config.node.id);
+        let hold = match target {
+            Target::Key(key) => Some(holder.accept(*key, referrer)?),
+            Target::Node(id) if id != me => return Err(Refusal::NotNow),
+            Target::Node(_) if holder.count() > 0 => None,
+            _ if is_in_ring(&self.cluster.view(), me) => None,
+            _ => return Err(Refusal::OutOfRing),
         };
-        let upstream = if self.is_local(&lease) {
-            Upstream::to_app(&self.config).await?
-        } else {
-            self.peers.offer(member, target).await?
-        };
+        self.connect(hold).await
+    }
+
+    async fn connect(&self, hold: Option<Hold>) -> Result<Route, Refusal> {
+        let lease = Lease::new(&self.cluster, None, hold);
+        let upstream = Upstream::to_app(&self.config).await.map_err(|error| {
+            tracing::debug!(%error, "cannot connect to the app");
+            Refusal::NotNow
+        })?;
         Ok(Route { upstream, lease })
-    }
-
-    fn is_local(&self, lease: &Lease) -> bool {
-        lease.node == self.config.node.id
-    }
-
-    /// Completes once the lease's connection must be closed, which may be the case already.
-    async fn moved(&self, lease: &Lease) {
-        let has_moved = |view: &View| lease.target.has_moved(view, &lease.node);
-        self.cluster.until(has_moved).await;
-    }
-
-    /// Completes once a response has run out of time, because its target has moved.
-    async fn overdue(&self, lease: &Lease) {
-        if lease.moved_at.get().is_none() {
-            self.moved(lease).await;
-        }
-        sleep_until(*lease.moved_at.get_or_init(Instant::now) + GRACE).await;
     }
 
     /// Sends a prepared request, and returns the response with its body still streaming. Cancels
@@ -167,20 +214,24 @@ impl Forwarder {
             lease,
         } = route;
         let is_handshake = request.headers().contains_key(UPGRADE);
-        if self.is_local(&lease) {
+        let wants_events = wants_event_stream(&request);
+        if lease.peer.is_none() {
             self.metrics.requests.inc();
             let close = HeaderValue::from_static("close");
             request.headers_mut().entry(CONNECTION).or_insert(close);
         } else {
             self.metrics.forwarded.inc();
         }
+        lease.hold.iter().for_each(Hold::mark_used);
         let broken = |error: hyper::Error| {
-            tracing::debug!(to = %lease.node, ?error, "a request failed");
+            tracing::debug!(to = ?lease.peer, ?error, "a request failed");
             self.fail("the connection to it failed")
         };
         let mut response = tokio::select! {
             response = upstream.send(request) => response.map_err(broken)?,
-            () = self.overdue(&lease) => return Err(self.fail("its key moved before it responded")),
+            () = lease.overdue(wants_events) => {
+                return Err(self.fail("its key moved before it responded"));
+            }
         };
         let mut upgraded = None;
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
@@ -190,7 +241,9 @@ impl Forwarder {
         prepare_response(&mut head, is_handshake).map_err(|reason| self.fail(reason))?;
         Ok(match upgraded {
             None => {
-                let body = self.stream(Route { upstream, lease }, body, reset.clone());
+                let is_event_stream = wants_events && has_event_stream(&head);
+                let route = Route { upstream, lease };
+                let body = self.stream(route, body, is_event_stream, reset.clone());
                 Response::from_parts(head, body).into()
             }
             Some(upgraded) => Reply {
@@ -207,36 +260,57 @@ impl Forwarder {
 
     /// Keeps a route open for as long as the returned body exists. This needs a task, because
     /// nothing polls the body while the client is stalled.
-    fn stream(self: &Arc<Self>, route: Route, body: Incoming, reset: CancellationToken) -> Body {
-        let (held, dropped) = oneshot::channel::<()>();
+    fn stream(
+        self: &Arc<Self>,
+        route: Route,
+        body: Incoming,
+        is_event_stream: bool,
+        reset: CancellationToken,
+    ) -> Body {
+        let (mut end, ended) = oneshot::channel::<()>();
         let this = Arc::clone(self);
         self.tasks.spawn(async move {
             let Route { upstream, lease } = route;
             tokio::select! {
-                () = this.overdue(&lease) => reset.cancel(),
-                _ = dropped => if !this.is_local(&lease) {
-                    this.peers.recycle(&lease.node, upstream).await;
+                () = lease.overdue(is_event_stream) => if is_event_stream {
+                    // End the body before `upstream` is dropped, which would make it fail.
+                    drop(end);
+                } else {
+                    reset.cancel();
+                },
+                () = end.closed() => if let Some(peer) = &lease.peer {
+                    this.peers.recycle(&peer.node, upstream).await;
                 },
             }
         });
+        if is_event_stream {
+            // A client discards an incomplete event, so the stream can end anywhere.
+            let frames = BodyStream::new(body).take_until(ended);
+            return Body::new(StreamBody::new(frames));
+        }
         // Unlike `map_frame`, `map_err` preserves the body's size hint.
         let body = body.map_err(move |error| {
-            let _held_by_the_body = &held;
+            let _held_by_the_body = &ended;
             error
         });
         body.boxed()
     }
 
-    /// Relays a WebSocket until it ends, or until its target moves.
-    pub async fn relay(&self, tunnel: &mut Tunnel, lease: &Lease) {
+    /// Relays a WebSocket until it ends, or until its lease is revoked.
+    pub async fn relay(&self, tunnel: &mut Tunnel, lease: &mut Lease) {
         self.metrics.websockets.replace(0, 1);
-        tokio::select! {
-            // Box the endings, so that their timers take no memory while the tunnel is open.
-            () = tunnel.relay() => Box::pin(tunnel.finish()).await,
-            () = self.moved(lease) => {
-                self.metrics.moved.inc();
-                Box::pin(tunnel.close()).await;
-            }
+        // Box the endings, so that their timers take no memory while the tunnel is open.
+        let relaying = async {
+            tunnel.relay().await;
+            Box::pin(tunnel.finish()).await;
+        };
+        let deadline = tokio::select! {
+            () = relaying => None,
+            deadline = lease.revoked() => Some(deadline),
+        };
+        if let Some(deadline) = deadline {
+            self.metrics.moved.inc();
+            Box::pin(tunnel.close(deadline, lease.hold.take())).await;
         }
         self.metrics.websockets.replace(1, 0);
     }

@@ -4,23 +4,24 @@
 //! or a room, reaches the same instance, whichever node it arrives at:
 //!
 //! ```text
-//! client --> entry node --> owner --> app
+//! client --> entry node --> holder --> app
 //!                 |
-//!                 +--> app, if the entry node is the owner
+//!                 +--> app, if the entry node is the holder
 //! ```
 //!
-//! A node stores nothing. Gossip tells it which nodes have a healthy app, the ring of those nodes
-//! gives each key an owner, and a connection that no longer leads to its key's owner is closed. So
-//! once the nodes agree on membership, a key has one instance. `docs/reference/proxy.md` has the
-//! complete rules.
+//! Gossip tells a node which nodes have a healthy app, and the ring of those nodes gives each key an
+//! *owner*. The owner takes a key that is not in use, and is then its *holder*. When the ring
+//! changes, the key stays until its holder releases it, so the old instance has finished before the
+//! new one starts. `docs/reference/proxy.md` has the complete rules.
 //!
 //! # Reading order
 //!
-//! 1. [`rules`] makes every decision, without I/O. Start with [`rules::target`], which is the ring.
-//! 2. `cluster` joins the cluster, checks the app, and publishes each view of the members.
+//! 1. [`rules`] makes every decision, without I/O. Start with [`rules::target`], which is the ring,
+//!    and [`rules::holds`].
+//! 2. `cluster` joins the cluster, checks the app, and passes each view to the `holder`.
 //! 3. `ports` accepts requests from clients, from the app, and from other nodes.
 //! 4. `forward` takes a request to its target. It arrives on a `downstream` connection, and leaves
-//!    on an `upstream` one.
+//!    on an `upstream` one, to the app or to one of the `peers`. A `lease` says for how long.
 //! 5. `tunnel` relays a WebSocket once the app has accepted it.
 //! 6. `node` starts all of this, and stops it.
 
@@ -36,7 +37,10 @@ mod config;
 mod downstream;
 mod error;
 mod forward;
+mod holder;
+mod lease;
 mod node;
+mod peers;
 mod ports;
 pub mod rules;
 mod socket;

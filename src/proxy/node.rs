@@ -12,7 +12,7 @@ use ringpost_base::error::RunError;
 use ringpost_base::id::Generation;
 use ringpost_base::metrics::proxy::ProxyMetrics;
 use ringpost_cluster::membership::Input;
-use ringpost_cluster::ring::view::{AppState, Member};
+use ringpost_cluster::ring::view::{AppState, Member, Standing};
 use ringpost_net::credentials::{self, ApiKeys, Files, PeerTls, Reloadable, ServerTls};
 use ringpost_net::listen::addresses::{BindError, BoundSocket, Ready};
 use ringpost_net::peer::{self, Command, GossipDriver, PeerGate};
@@ -23,21 +23,21 @@ use ringpost_net::runtime::threads::Threads;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 use crate::cluster::Cluster;
 use crate::config::ProxyConfig;
 use crate::forward::Forwarder;
+use crate::peers::Peers;
 use crate::ports::admin::AdminPort;
 use crate::ports::client::ClientPort;
 use crate::ports::listener::{Listener, Port};
 use crate::ports::peer::PeerPort;
 use crate::rules::target::is_stopping;
 use crate::tunnel::GRACE;
-use crate::upstream::Peers;
 
 /// How long a stopping node waits for its connections: their grace period, and time to act on it.
 const DRAIN_TIMEOUT: Duration = GRACE.saturating_add(Duration::from_millis(500));
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Why a node could not start. No threads or tasks are left running.
 #[derive(Debug, thiserror::Error)]
@@ -91,6 +91,7 @@ impl ProxyNode {
         let generation = Generation(SystemClock.unix_ms());
         let me = Member {
             app: Some(AppState::Down),
+            standing: Standing::NONE,
             ..peer::local_member(&config.node, &ready, generation)
         };
         let membership = peer::membership(&config.node, me);
@@ -104,11 +105,10 @@ impl ProxyNode {
         let forwarder = Arc::new(Forwarder {
             config,
             cluster,
-            peers: Peers::new(Arc::clone(&gate)),
+            peers: Arc::new(Peers::new(Arc::clone(&gate))),
             metrics: ProxyMetrics::default(),
             gauges: Arc::default(),
             tasks: tasks.clone(),
-            in_progress: TaskTracker::new(),
         });
         let [on_network, on_control] = [&network, &control].map(|threads| threads.handle.clone());
         let node = Self {
@@ -135,6 +135,11 @@ impl ProxyNode {
             tasks: tasks.clone(),
         };
         peer::serve(peers, server);
+        // Questions share the connections to peers, so they belong on the same threads.
+        let (cluster, peers) = (Arc::clone(&forwarder.cluster), Arc::clone(&forwarder.peers));
+        let subtasks = tasks.clone();
+        let tending = async move { cluster.tend_holds(&peers, &subtasks).await };
+        tasks.spawn_essential("holds", tending);
         let port = Port::Admin(AdminPort {
             api_keys: trust.api_keys,
         });
@@ -175,7 +180,8 @@ impl ProxyNode {
             } = &*forwarder;
             tokio::join!(
                 cluster.follow(views),
-                cluster.watch_app(config, gossip),
+                cluster.watch_app(config, &gossip),
+                cluster.join(&gossip),
                 peers.expire(),
                 files.follow(&cluster.counters, gauges, reloads, async || {}),
             );
@@ -207,29 +213,32 @@ impl ProxyNode {
         }
     }
 
-    /// Leaves the ring, waits for the connections to close, and stops the node.
+    /// Leaves the ring, releases every key, leaves the cluster, and stops the node.
     pub async fn drain(&self) {
-        let Forwarder {
-            cluster,
-            in_progress,
-            tasks,
-            ..
-        } = &*self.forwarder;
+        let Forwarder { cluster, tasks, .. } = &*self.forwarder;
         // Fails only if the node has stopped.
         let announce = async |input| drop(self.gossip.send(Command::Input(input)).await);
         self.stop_accepting.cancel();
-        // Every connection watches the view, so this is also what closes them.
+        // The resulting view is also what releases the keys, and closes all other connections.
         announce(Input::Drain {
             is_leaving: false,
             restarts: false,
         })
         .await;
-        in_progress.close();
-        let closing = async {
+        cluster.in_progress.close();
+        let releasing = async {
             cluster.until(is_stopping).await;
-            in_progress.wait().await;
+            let _ = timeout(DRAIN_TIMEOUT, cluster.in_progress.wait()).await;
+            // Leaving voids the holds, so no timeout may cut this short. Each release is bounded.
+            while cluster.holder.count() > 0 {
+                sleep(DRAIN_POLL_INTERVAL).await;
+            }
         };
-        let _ = timeout(DRAIN_TIMEOUT, closing).await;
+        tokio::select! {
+            () = releasing => {}
+            // The node has failed, or has been replaced.
+            _ = self.wait() => {}
+        }
         announce(Input::Leave).await;
         sleep(peer::FINAL_PACKETS_DELAY).await;
         tasks.stop.cancel();

@@ -1,4 +1,4 @@
-//! Relays an established WebSocket, and closes it when its key moves.
+//! Relays an established WebSocket, and closes it when its key is released.
 //!
 //! Bytes pass through a buffer on the stack, so an idle tunnel holds none. Only what a socket does
 //! not take is kept, and nothing more is read for that socket until it has.
@@ -11,15 +11,20 @@ use std::time::Duration;
 
 use bytes::{Buf as _, Bytes};
 use tokio::io::{AsyncRead as _, AsyncWrite as _, ReadBuf};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::rules::frames::{Frames, close_frame};
 use crate::socket::Socket;
 
-/// How long a connection has to finish once its key has moved, or once one side has ended it.
+/// How long a connection has to finish once its key is released, or once one side has ended it.
 pub const GRACE: Duration = Duration::from_secs(5);
 /// The size of one read, which is also the most plaintext that a TLS record holds.
 const READ_BYTES_MAX: usize = 16 * 1024;
+/// How much of its current frame a closing tunnel keeps for a side that is not reading. That lets it
+/// get past the frame, and on to the other side's Close frame.
+const READ_AHEAD_BYTES_MAX: usize = 128 * 1024;
+/// How long a closing tunnel waits for a client that is further behind, and takes nothing.
+const STALL_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// A socket whose HTTP exchange has ended with 101, and the bytes that were read beyond it.
 pub struct Upgraded {
@@ -46,6 +51,8 @@ struct End {
     /// Bytes that the socket has not taken yet.
     unsent: Bytes,
     needs_flush: bool,
+    /// Whether the socket has taken any bytes since this was last cleared.
+    has_progressed: bool,
     /// Whether our Close frame has replaced the rest of the other end's frames.
     is_cut_off: bool,
     /// Whether writing has been shut down, or failed. The socket may still have data to read, such
@@ -83,18 +90,31 @@ impl Tunnel {
     }
 
     /// Sends Close 1012 to both sides, each after its current frame. If they have not both closed
-    /// within [`GRACE`], or one breaks off its frame, dropping the tunnel resets them.
-    pub async fn close(&mut self) {
-        let closing = poll_fn(|cx| {
-            let is_clean = self.poll(true, cx).map(|()| true);
-            if self.client.is_truncated_by(&self.server)
-                || self.server.is_truncated_by(&self.client)
-            {
-                return Poll::Ready(false);
+    /// by `deadline`, or one breaks off its frame, dropping the tunnel resets them.
+    ///
+    /// Drops `hold` as soon as the server's side is over, which a sleeping client does not delay.
+    pub async fn close(&mut self, deadline: Instant, mut hold: Option<impl Sized>) {
+        let closing = async {
+            loop {
+                self.client.has_progressed = false;
+                let polling = poll_fn(|cx| {
+                    let is_clean = self.poll(true, cx).map(|()| true);
+                    hold.take_if(|_| self.server.has_ended && self.server.is_shut);
+                    if self.client.is_truncated_by(&self.server)
+                        || self.server.is_truncated_by(&self.client)
+                    {
+                        return Poll::Ready(false);
+                    }
+                    is_clean
+                });
+                if let Ok(is_clean) = timeout(STALL_TIMEOUT, polling).await {
+                    return is_clean;
+                }
+                let client = &mut self.client;
+                client.is_shut |= !client.can_take_more() && !client.has_progressed;
             }
-            is_clean
-        });
-        if timeout(GRACE, closing).await != Ok(true) {
+        };
+        if timeout_at(deadline, closing).await != Ok(true) {
             self.client.socket.reset_on_drop();
             self.server.socket.reset_on_drop();
         }
@@ -128,6 +148,7 @@ impl End {
             // Copy the bytes, or they would keep hyper's whole buffer alive.
             unsent: Bytes::copy_from_slice(unsent),
             needs_flush: false,
+            has_progressed: false,
             is_cut_off: false,
             is_shut: false,
         }
@@ -136,6 +157,17 @@ impl End {
     /// Returns whether `source` has ended in the middle of a frame that this end was receiving.
     fn is_truncated_by(&self, source: &Self) -> bool {
         !self.is_cut_off && source.has_ended && !source.frames.is_at_boundary()
+    }
+
+    /// Returns whether a closing tunnel may read on from the other end, although this one is stalled.
+    fn can_take_more(&self) -> bool {
+        self.is_cut_off || self.unsent.len() < READ_AHEAD_BYTES_MAX
+    }
+
+    fn queue(&mut self, bytes: &[u8]) {
+        if !bytes.is_empty() {
+            self.unsent = [&self.unsent, bytes].concat().into();
+        }
     }
 
     /// Copies from `source` until it ends. With `is_closing`, stops at a frame boundary, sends a
@@ -148,14 +180,17 @@ impl End {
     ) -> Poll<()> {
         let mut storage = [MaybeUninit::uninit(); READ_BYTES_MAX];
         loop {
-            ready!(self.poll_flush(cx));
+            let is_flushed = self.poll_flush(cx).is_ready();
             let seeks_boundary = is_closing && !self.is_cut_off;
             if seeks_boundary && source.frames.is_at_boundary() {
                 self.is_cut_off = true;
                 if !source.frames.has_closed() {
-                    self.unsent = close_frame(self.is_server.then(rand::random)).into();
+                    self.queue(&close_frame(self.is_server.then(rand::random)));
                 }
                 continue;
+            }
+            if !(is_flushed || is_closing && self.can_take_more()) {
+                return Poll::Pending;
             }
             if source.has_ended {
                 return Poll::Ready(());
@@ -169,12 +204,17 @@ impl End {
             let bytes = buffer.filled();
             source.has_ended = result.is_err() || bytes.is_empty();
             source.frames.advance(bytes);
+            if result.is_err() && source.is_server && self.is_truncated_by(source) {
+                // Pass on the reset with which a holder gives up on a frame.
+                self.socket.reset_on_drop();
+                (self.is_shut, self.has_ended) = (true, true);
+            }
             if !self.is_cut_off && !bytes.is_empty() {
-                let written = match self.poll_write(bytes, cx) {
-                    Poll::Ready(written) => written,
-                    Poll::Pending => 0,
+                let written = match is_flushed.then(|| self.poll_write(bytes, cx)) {
+                    Some(Poll::Ready(written)) => written,
+                    _ => 0,
                 };
-                self.unsent = Bytes::copy_from_slice(&bytes[written..]);
+                self.queue(&bytes[written..]);
             }
         }
     }
@@ -183,7 +223,7 @@ impl End {
     fn poll_write(&mut self, bytes: &[u8], cx: &mut Context<'_>) -> Poll<usize> {
         if !self.is_shut {
             if let Ok(written @ 1..) = ready!(Pin::new(&mut self.socket).poll_write(cx, bytes)) {
-                self.needs_flush = true;
+                (self.needs_flush, self.has_progressed) = (true, true);
                 return Poll::Ready(written);
             }
             self.is_shut = true;
@@ -229,7 +269,6 @@ impl End {
 mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
     use tokio::net::TcpStream;
-    use tokio::time::Instant;
 
     use super::*;
     use crate::socket::Stream;
@@ -275,7 +314,8 @@ mod tests {
             client.write_all(&close_frame(Some([0; 4]))).await.unwrap();
             read_all(client).await
         };
-        let ((), to_app, to_browser) = tokio::join!(tunnel.close(), app, browser);
+        let ((), to_app, to_browser) =
+            tokio::join!(tunnel.close(started + GRACE, None::<()>), app, browser);
         assert_eq!(to_browser, b"\x81\x04abcd\x88\x02\x03\xf4");
         assert_eq!(to_app, close_frame(Some(to_app[2..6].try_into().unwrap())));
         assert!(started.elapsed().is_zero());
@@ -286,8 +326,30 @@ mod tests {
         let (mut tunnel, _client, mut server) = tunnel(b"\x81\x20more than the client takes");
         let started = Instant::now();
         let app = async { (server.read_u8().await.unwrap(), started.elapsed()) };
-        let ((), told) = tokio::join!(tunnel.close(), app);
+        let ((), told) = tokio::join!(tunnel.close(started + GRACE, None::<()>), app);
         assert_eq!((told, started.elapsed()), ((0x88, Duration::ZERO), GRACE));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_sleeping_client_does_not_prolong_the_hold_however_much_the_app_has_sent() {
+        let large = b"\x82\x7f\0\0\0\0\0\x04\0\0";
+        for (header, len, limit) in [
+            (&b"\x82\x7e\x10\x00"[..], 0x1000, Duration::ZERO),
+            (large, 0x4_0000, 2 * STALL_TIMEOUT),
+        ] {
+            let (mut tunnel, _client, mut server) = tunnel(header);
+            let started = Instant::now();
+            let (hold, dropped) = tokio::sync::oneshot::channel::<()>();
+            let app = async {
+                server.write_all(&vec![0; len]).await.unwrap();
+                server.write_all(b"\x81\x04more\x88\x00").await.unwrap();
+                read_all(server).await;
+                dropped.await.unwrap_err();
+                started.elapsed()
+            };
+            let ((), held_for) = tokio::join!(tunnel.close(started + GRACE, Some(hold)), app);
+            assert!(held_for <= limit, "{held_for:?}");
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -13,7 +13,7 @@ use ringpost_base::id::{Generation, NodeId, RoomName, UserId};
 use ringpost_base::metrics::counters::Counters;
 use ringpost_cluster::map::{PartitionMap, fixture};
 use ringpost_cluster::ring::view::MemberState::Alive;
-use ringpost_cluster::ring::view::{Member, MemberState, View};
+use ringpost_cluster::ring::view::{Member, MemberState, Standing, View};
 use ringpost_cluster::ring::{Partitions, Seed};
 use ringpost_replication::{
     Effect, FencingToken, Follow, IfBehind, LocalDisk, Owners, Placement, StateMachine as _,
@@ -57,6 +57,7 @@ fn view(me: &str, members: &[(&str, MemberState)], partitions: Partitions) -> Vi
         restarts: false,
         unstable: None,
         app: None,
+        standing: Standing::FULL,
         disk: None,
         state: *state,
     });

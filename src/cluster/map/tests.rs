@@ -1,6 +1,6 @@
 use super::fixture::{map_of, node, process, step};
 use super::*;
-use crate::ring::view::{Member, MemberState, View};
+use crate::ring::view::{Member, MemberState, Standing, View};
 use crate::ring::{Partitions, Seed};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -20,6 +20,7 @@ pub(super) fn view(live: &[&str]) -> View {
         restarts: false,
         unstable: None,
         app: None,
+        standing: Standing::FULL,
         disk: None,
         state: MemberState::Alive,
     };

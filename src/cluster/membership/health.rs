@@ -11,8 +11,8 @@
 //! of that. Every exchange response therefore carries [`HealthFeedback`] for the requester, and a
 //! node declares itself unstable only if most of its *witnesses*, the peers that it asked, agree.
 //!
-//! Feedback is deliberately not part of the gossip identity. Packets addressed to an old identity
-//! are dropped, so a cluster-wide overload must not change every node's identity.
+//! Feedback is deliberately not part of the gossip identity. Every change of identity is gossiped
+//! to all nodes, which would add to a cluster-wide overload.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -23,6 +23,8 @@
 //! - **Stale verdicts.** A member that was cut off has marked its peers as down, and gossips that
 //!   when it returns. Its reports of down nodes are therefore ignored for a while. Otherwise,
 //!   healing a network partition would make healthy nodes evict each other.
+//! - **Reachability.** A node can be required to prove that its peers can call it. Until then, it
+//!   stays off the ring, and its verdicts on others are ignored. See `reachability.rs`.
 //! - **Local health.** An overloaded node stretches its timeouts, and a slow or flapping node
 //!   announces that it is unstable. See `health.rs`.
 //! - **Slowdown.** If the whole cluster responds slowly, all timers are stretched. See
@@ -39,6 +41,7 @@
 
 mod health;
 mod latency;
+mod reachability;
 pub mod seeds;
 
 #[cfg(test)]
@@ -70,6 +73,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
 use self::health::{Health, WITNESSES};
 use self::latency::{ProbeId, RoundTrips};
+use self::reachability::Reachability;
 use crate::ring::view::{AppState, Disk, DiskState, Member, MemberState, View};
 use crate::ring::{Partitions, Seed};
 
@@ -144,6 +148,11 @@ impl Identity {
         (self.generation, &self.peer) > (other.generation, &other.peer)
     }
 
+    /// Returns true if both are revisions of one process.
+    fn is_same_process(&self, other: &Self) -> bool {
+        (self.key, self.generation, &self.peer) == (other.key, other.generation, &other.peer)
+    }
+
     /// Returns the next revision of this identity, with `change` applied.
     #[must_use]
     pub fn revised(&self, change: impl FnOnce(&mut Member)) -> Self {
@@ -165,10 +174,10 @@ impl std::ops::Deref for Identity {
 impl foca::Identity for Identity {
     type Addr = u128;
 
-    /// A node that was declared down rejoins with the next revision. It is still the same process,
-    /// so its generation is unchanged.
+    /// [`Membership::rejoin`] renews the identity instead, because the new one depends on whether
+    /// peers can reach the node.
     fn renew(&self) -> Option<Self> {
-        Some(self.revised(|_| {}))
+        None
     }
 
     fn addr(&self) -> u128 {
@@ -246,6 +255,8 @@ struct RecordFilter {
     /// only exposes these in packets.
     probe_sent: Option<ProbeId>,
     probe_acked: Option<ProbeId>,
+    /// Whether the current event is a packet that another node has addressed to this process.
+    was_reached: bool,
 }
 
 impl RecordFilter {
@@ -261,6 +272,7 @@ impl RecordFilter {
             suspects: BTreeSet::new(),
             probe_sent: None,
             probe_acked: None,
+            was_reached: false,
         }
     }
 
@@ -322,17 +334,24 @@ impl RecordFilter {
             .collect();
     }
 
-    /// Returns true if `record` reports a third node as down, and `sender` may only think so
-    /// because it was cut off itself. A real failure is preceded by a suspicion, so the record is
-    /// trusted if this node also suspects that node.
+    /// Returns true if `record` is a verdict that `sender` may only have reached because it was cut
+    /// off itself.
+    ///
+    /// A report that this node is down always counts, because only rejoining can correct it.
     fn is_stale_verdict(&self, record: &Record, sender: &Identity) -> bool {
         let subject = &record.id().id;
-        record.state() == State::Down
-            && ![&self.identity.id, &sender.id].contains(&subject)
-            && !self.suspects.contains(subject)
-            && self
-                .recently_down
-                .contains_key(&(sender.id.clone(), sender.generation))
+        match record.state() {
+            _ if *subject == sender.id => false,
+            State::Alive => false,
+            State::Suspect => !sender.standing.is_reached,
+            State::Down if *subject == self.identity.id => false,
+            State::Down => {
+                let process = (sender.id.clone(), sender.generation);
+                // A real failure is preceded by a suspicion.
+                !self.suspects.contains(subject)
+                    && (!sender.standing.is_reached || self.recently_down.contains_key(&process))
+            }
+        }
     }
 
     /// Returns true if `identity` is valid, and records a rejection otherwise.
@@ -442,8 +461,18 @@ impl<C: foca::Codec<Identity>> foca::Codec<Identity> for FilteringCodec<C> {
             // We want to drop this packet, but a codec can only do that by returning an error.
             // Instead, we make it look as if we sent it ourselves, because foca drops such packets.
             header.src = record_filter.identity.clone();
-        } else if let Message::Ack(number) = header.message {
+            return Ok(header);
+        }
+        if let Message::Ack(number) = header.message {
             record_filter.probe_acked = Some((header.src.id.clone(), number));
+        }
+        if header.dst.is_same_process(&record_filter.identity) {
+            record_filter.was_reached = true;
+            // foca drops packets for an earlier revision. Two nodes that change at the same time
+            // would then ignore each other's news and probes, and declare each other down.
+            if header.message != Message::TurnUndead {
+                header.dst = record_filter.identity.clone();
+            }
         }
         Ok(header)
     }
@@ -482,6 +511,8 @@ pub enum Input {
     Disk(DiskState),
     /// The health of the app behind this proxy node.
     App(AppState),
+    /// The node has joined a serving node, or has started a ring.
+    Serve,
     /// Leave the cluster. All later events are ignored.
     Leave,
 }
@@ -534,6 +565,10 @@ pub struct Membership<C: foca::Codec<Identity>> {
     runtime: FocaRuntime,
     rng: StdRng,
     round_trips: RoundTrips,
+    /// `None` if the node started out as reached, and so never needs proof of it.
+    reachability: Option<Reachability>,
+    /// See [`View::rejoins`].
+    rejoins: u32,
     probe_timeout: Duration,
     /// See [`Self::set_starting`].
     is_starting: bool,
@@ -598,6 +633,9 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         Self {
             digest: digest_of([&identity]),
             viewed_records: Vec::new(),
+            reachability: (!identity.standing.is_reached)
+                .then(|| Reachability::new(config.suspicion_timeout)),
+            rejoins: 0,
             foca: Foca::new(identity, foca_config, rng, codec),
             record_filter,
             runtime: FocaRuntime::default(),
@@ -710,6 +748,9 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
                     self.handle_duplicate();
                     if from.id != self.foca.identity().id {
                         self.accepted = true;
+                        if let Some(reachability) = &mut self.reachability {
+                            reachability.record_response(self.runtime.now);
+                        }
                         self.record_feedback(from.id.clone(), feedback);
                     }
                 }
@@ -717,28 +758,18 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
             Input::Drain {
                 is_leaving,
                 restarts,
-            } => {
-                let own = self.foca.identity().revised(|own| {
-                    own.draining = true;
-                    own.leaving = is_leaving;
-                    own.restarts = restarts;
-                });
-                self.change_identity(own);
-                self.gossip();
-            }
+            } => self.announce(|own| {
+                own.draining = true;
+                own.leaving = is_leaving;
+                own.restarts = restarts;
+            }),
             Input::Disk(state) => {
-                let own = self.foca.identity();
-                if own.disk.is_some_and(|disk| disk.state != state) {
-                    let own = own.revised(|own| own.disk = Some(Disk { state }));
-                    self.change_identity(own);
-                    self.gossip();
+                if self.identity().disk.is_some_and(|disk| disk.state != state) {
+                    self.announce(|own| own.disk = Some(Disk { state }));
                 }
             }
-            Input::App(state) => {
-                let own = self.foca.identity().revised(|own| own.app = Some(state));
-                self.change_identity(own);
-                self.gossip();
-            }
+            Input::App(state) => self.announce(|own| own.app = Some(state)),
+            Input::Serve => self.announce(|own| own.standing.is_serving = true),
             Input::Leave => {
                 let peers = self
                     .foca
@@ -748,8 +779,7 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
                 let _ = self.foca.leave_cluster(&mut self.runtime);
                 self.left = true;
                 self.gossip();
-                // Also notify a few members through an exchange. A member that is draining at the
-                // same time changes its identity, and ignores packets addressed to the old one.
+                // Also notify a few members through an exchange, because packets may be dropped.
                 for peer in peers {
                     self.send_exchange(Target::Peer(peer), Vec::new());
                 }
@@ -768,7 +798,7 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         while let Some(timer) = self.runtime.due_timer() {
             if matches!(timer, Timer::PeriodicGossip(_)) && self.is_idle() {
                 self.runtime.parked_gossip.push(timer);
-            } else if !self.is_refuted(&timer) {
+            } else if !self.is_refuted(&timer) && !self.is_unfounded(&timer) {
                 // foca documents that it recovers from these errors on its own.
                 let _ = self.foca.handle_timer(timer, &mut self.runtime);
             }
@@ -790,6 +820,46 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         let mut all = self.foca.iter_membership_state();
         matches!(timer, Timer::ChangeSuspectToDown { member_id, incarnation, .. }
             if !all.any(|record| record.id() == member_id && record.incarnation() == *incarnation))
+    }
+
+    /// Returns true if `timer` would declare a member down, although its responses to probes may
+    /// simply be unable to reach this node. foca sets the timer again after the next failed probe.
+    fn is_unfounded(&self, timer: &Timer<Identity>) -> bool {
+        let has_peers = |reachability: &Reachability| reachability.has_peers(self.runtime.now);
+        matches!(timer, Timer::ChangeSuspectToDown { .. })
+            && !self.identity().standing.is_reached
+            && self.reachability.as_ref().is_some_and(has_peers)
+    }
+
+    /// Rejoins if this node has been declared down, and announces when it has been reached.
+    fn update_standing(&mut self) {
+        let now = self.runtime.now;
+        let standing = self.identity().standing;
+        let was_reached = std::mem::take(&mut self.record_filter().was_reached);
+        let is_proven = self.reachability.as_mut().is_none_or(|reachability| {
+            if was_reached {
+                reachability.record_packet(now);
+            }
+            reachability.is_proven(now, standing.is_serving)
+        });
+        if self.left {
+            return;
+        }
+        if std::mem::take(&mut self.runtime.is_declared_down) {
+            self.rejoin(is_proven);
+        } else if is_proven && !standing.is_reached {
+            self.announce(|own| own.standing.is_reached = true);
+        }
+    }
+
+    /// Supersedes the identity that was declared down with its next revision.
+    ///
+    /// When a network partition heals, each side tells the other that it is down. Nodes that have
+    /// been receiving packets all along stay reached, and so stay on the ring.
+    fn rejoin(&mut self, is_reached: bool) {
+        self.rejoins = self.rejoins.wrapping_add(1);
+        let own = self.identity();
+        self.change_identity(own.revised(|own| own.standing.is_reached = is_reached));
     }
 
     /// Records a peer's feedback. The first negative report triggers an immediate exchange round,
@@ -815,9 +885,7 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         let own = self.foca.identity();
         // A proxy has no data to protect from churn, so only its app's health takes it off the ring.
         if own.unstable != unstable && own.app.is_none() && !own.draining && !self.left {
-            let own = own.revised(|own| own.unstable = unstable);
-            self.change_identity(own);
-            self.gossip();
+            self.announce(|own| own.unstable = unstable);
         }
     }
 
@@ -867,10 +935,11 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         }
     }
 
-    /// Runs after every event. Resolves a duplicate node ID, checks local health, and publishes a
-    /// new view if the members changed.
+    /// Runs after every event. Resolves a duplicate node ID, checks the node's standing and health,
+    /// and publishes a new view if the members changed.
     fn after_event(&mut self) {
         self.handle_duplicate();
+        self.update_standing();
         self.check_health();
         self.update_slowdown();
         let own = self.foca.identity().clone();
@@ -908,6 +977,7 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         if self.accepted != self.view.accepted || members != self.view.members {
             let mut view = self.view.with_members(members);
             view.accepted = self.accepted;
+            view.rejoins = self.rejoins;
             self.runtime
                 .health
                 .record_view_change(self.runtime.now, &self.view, &view);
@@ -957,6 +1027,12 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
             self.query_duplicate_at = self.runtime.now + DUPLICATE_QUERY_INTERVAL;
             self.send_exchange(Target::Peer(peer), Vec::new());
         }
+    }
+
+    /// Changes what this node advertises, and tells the cluster right away.
+    fn announce(&mut self, change: impl FnOnce(&mut Member)) {
+        self.change_identity(self.identity().revised(change));
+        self.gossip();
     }
 
     fn change_identity(&mut self, identity: Identity) {
@@ -1021,18 +1097,19 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
                 .into_iter()
                 .collect()
         };
-        let is_unreachable = |record: &&Record| record.state() != State::Alive;
-        let all = self.foca.iter_membership_state();
-        let unreachable = self
-            .foca
-            .iter_membership_state()
-            .filter(is_unreachable)
-            .count();
+        // The address of a member that has left may belong to something else by now.
+        let is_unreachable = |record: &&Record| match record.state() {
+            State::Alive => false,
+            State::Suspect => true,
+            State::Down => !record.id().draining || record.id().restarts,
+        };
+        let all = || self.foca.iter_membership_state();
+        let unreachable = all().filter(is_unreachable).count();
         // Each unreachable member is called by about `EXCHANGE_FANOUT` nodes per round, and not by
         // all of them. It may only be overloaded, and would then never recover.
-        let callers = all.len() - unreachable + 1;
+        let callers = all().filter(|it| it.state() == State::Alive).count() + 1;
         let count = (EXCHANGE_FANOUT * unreachable + self.rng.random_range(0..callers)) / callers;
-        let unreachable = all
+        let unreachable = all()
             .filter(is_unreachable)
             .sample(&mut self.rng, count.min(EXCHANGE_FANOUT));
         let members: Vec<Record> = live.into_iter().chain(unreachable).cloned().collect();
@@ -1163,6 +1240,8 @@ struct FocaRuntime {
     health: Health,
     /// See [`Membership::slowdown`]. It stretches every timer.
     slowdown: f64,
+    /// Whether foca has stopped, and is waiting for a new identity.
+    is_declared_down: bool,
 }
 
 impl Default for FocaRuntime {
@@ -1174,6 +1253,7 @@ impl Default for FocaRuntime {
             parked_gossip: Vec::new(),
             health: Health::default(),
             slowdown: 1.0,
+            is_declared_down: false,
         }
     }
 }
@@ -1264,8 +1344,9 @@ fn is_timeout(timer: &Timer<Identity>) -> bool {
 }
 
 impl Runtime<Identity> for &mut FocaRuntime {
-    fn notify(&mut self, _: Notification<'_, Identity>) {
-        // `Membership::after_event` detects all changes by comparing member lists.
+    fn notify(&mut self, notification: Notification<'_, Identity>) {
+        // `Membership::after_event` detects all other changes by comparing member lists.
+        self.is_declared_down |= matches!(notification, Notification::Defunct);
     }
 
     fn send_to(&mut self, to: Identity, data: &[u8]) {

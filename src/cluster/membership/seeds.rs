@@ -3,16 +3,29 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use ringpost_base::id::NodeId;
+
 /// Delay before the first warning, since the other nodes may still be starting.
 const WARN_AFTER: Duration = Duration::from_secs(3);
 const WARN_EVERY: Duration = Duration::from_secs(60);
+
+/// The outcome of calling one of a seed's addresses.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum SeedReply {
+    /// This node responded, which may be the caller itself.
+    Node(NodeId),
+    /// Something is running there, but did not accept the caller as a peer, for this reason.
+    Rejected(String),
+    /// Nothing responded, or the seed's name does not resolve.
+    Silent,
+    /// Looking up the seed's name timed out, so nothing is known about it.
+    Unknown,
+}
 
 /// Why no peer responded at a seed address, which may resolve to several nodes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Failure {
     pub reason: String,
-    /// Whether something is running there, but did not accept this node as a peer.
-    pub is_refusal: bool,
     /// The number of nodes that rejected this one because of clock skew.
     pub clock_mismatches: usize,
 }
@@ -61,7 +74,6 @@ mod tests {
         let reason = reason.to_owned();
         Failure {
             reason,
-            is_refusal: clock_mismatches > 0,
             clock_mismatches,
         }
     }

@@ -6,6 +6,7 @@ use bytes::{Buf, BufMut};
 use foca::{Header, Identity as _};
 
 use super::*;
+use crate::ring::view::Standing;
 
 const NOW: Duration = Duration::from_secs(1);
 
@@ -73,6 +74,7 @@ pub fn node(id: &str, generation: u64) -> Identity {
         restarts: false,
         unstable: None,
         app: None,
+        standing: Standing::FULL,
         disk: None,
         state: MemberState::Alive,
     })
@@ -487,7 +489,7 @@ fn a_duplicate_node_id_must_be_confirmed_first_hand() {
 #[test]
 fn a_renewed_identity_replaces_the_old_one_of_the_same_process() {
     let before = node("n1", 7);
-    let after = before.renew().unwrap();
+    let after = before.revised(|_| {});
     assert_eq!(after.generation, before.generation);
     assert!(after.win_addr_conflict(&before));
     assert!(!before.win_addr_conflict(&after));

@@ -24,6 +24,7 @@ mod tests;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::hash::{BuildHasherDefault, Hasher};
+use std::ops::RangeInclusive;
 
 use hashring::HashRing;
 use ringpost_base::config::Config;
@@ -100,10 +101,17 @@ impl Partitions {
         (0..self.count()).skip(first).step_by(step).map(PartitionId)
     }
 
+    /// Returns the partition that contains a position on the circle.
     #[inline]
     #[expect(clippy::cast_possible_truncation, reason = "at most 15 bits are left")]
-    fn at(self, position: u64) -> PartitionId {
+    pub fn at(self, position: u64) -> PartitionId {
         PartitionId((position >> self.shift()) as u16)
+    }
+
+    /// Returns the positions that a partition contains.
+    pub fn arc(self, partition: PartitionId) -> RangeInclusive<u64> {
+        let first = u64::from(partition.0) << self.shift();
+        first..=first + (u64::MAX >> self.0)
     }
 
     const fn shift(self) -> u32 {

@@ -43,7 +43,30 @@ pub struct Member {
     pub disk: Option<Disk>,
     /// The health of the app behind the node, if it is a proxy.
     pub app: Option<AppState>,
+    pub standing: Standing,
     pub state: MemberState,
+}
+
+/// How far a member has come in joining. Only one with [full](Self::FULL) standing can be on the
+/// ring. A node that starts with full standing keeps it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Standing {
+    /// Whether the node has joined a serving node or started a ring.
+    pub is_serving: bool,
+    /// Whether a peer has reached the node since it started or was last declared down. A serving
+    /// node that no peer answers needs no such proof.
+    pub is_reached: bool,
+}
+
+impl Standing {
+    pub const NONE: Self = Self {
+        is_serving: false,
+        is_reached: false,
+    };
+    pub const FULL: Self = Self {
+        is_serving: true,
+        is_reached: true,
+    };
 }
 
 /// The health of the app behind a proxy node.
@@ -51,9 +74,10 @@ pub struct Member {
 pub enum AppState {
     /// It passed its last check.
     Passing,
-    /// It failed its last check, but the node is still on the ring.
+    /// It failed its last check, but has not been failing for long.
     Failing,
-    /// The node is off the ring, because it is starting or its app has failed for too long.
+    /// It has not passed a check yet, or has failed for too long. The node is off the ring, unless
+    /// every app is down.
     Down,
 }
 
@@ -114,14 +138,14 @@ impl Member {
         }
     }
 
-    /// Returns true if the node and its app, if any, are up, and the node is not draining.
-    fn is_serving(&self) -> bool {
-        self.state != MemberState::Down && !self.draining && self.app != Some(AppState::Down)
+    /// Returns true if the node is up, has joined, and is not draining.
+    fn is_eligible(&self) -> bool {
+        self.state != MemberState::Down && !self.draining && self.standing == Standing::FULL
     }
 
-    /// Returns true if the node is up, is not draining, and can store messages.
+    /// Returns true if the node is eligible for the ring, and both its disk and its app work.
     pub fn accepts_replicas(&self) -> bool {
-        self.is_serving() && !self.rejects_replicas()
+        self.is_eligible() && !self.rejects_replicas() && self.app != Some(AppState::Down)
     }
 
     /// Returns true if the node cannot acknowledge messages because its disk has failed under
@@ -177,6 +201,9 @@ pub struct View {
     /// Whether this node has received a peer's member list. Until then, `members` may be
     /// incomplete.
     pub accepted: bool,
+    /// How often this node has learned that it was declared down. The members and the ring may look
+    /// the same afterward, although the others have acted without it.
+    pub rejoins: u32,
     pub seed: Seed,
     pub partitions: Partitions,
     pub ring: Arc<LazyRing>,
@@ -207,9 +234,9 @@ fn can_exclude_unstable(members: &[Member]) -> bool {
 impl View {
     /// Creates the view of node `me`.
     ///
-    /// The ring consists of the members that are neither down nor draining. It omits
-    /// [excluded](Self::is_excluded) members, proxies whose app is down, and members that reject
-    /// replicas unless all of them do.
+    /// The ring consists of the members that have joined, and are neither down nor draining. It
+    /// omits [excluded](Self::is_excluded) members. It also omits those that reject replicas or
+    /// whose app is down, unless that would leave none.
     ///
     /// # Panics
     ///
@@ -218,11 +245,12 @@ impl View {
         members.sort_by(|a, b| a.id.cmp(&b.id));
         let mut member_indexes = Vec::new();
         let mut nodes = Vec::new();
-        let all_reject = !members.iter().any(Member::accepts_replicas);
+        let are_all_unfit = !members.iter().any(Member::accepts_replicas);
         let excludes_unstable = can_exclude_unstable(&members);
         for (index, member) in members.iter().enumerate() {
             let is_left_off = excludes_unstable && member.unstable.is_some();
-            if member.is_serving() && !is_left_off && (all_reject || !member.rejects_replicas()) {
+            let is_fit = member.accepts_replicas() || are_all_unfit && member.is_eligible();
+            if is_fit && !is_left_off {
                 member_indexes.push(index);
                 nodes.push(RingNode {
                     id: member.id.clone(),
@@ -240,6 +268,7 @@ impl View {
             normalized_urls: OnceLock::new(),
             members,
             accepted: false,
+            rejoins: 0,
             seed,
             partitions,
             ring: Arc::new(LazyLock::new(Box::new(build))),

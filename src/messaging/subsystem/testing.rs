@@ -17,7 +17,7 @@ use ringpost_chat::{
     StreamLimits,
 };
 use ringpost_cluster::map::{MapState, fixture};
-use ringpost_cluster::ring::view::{Member, MemberState, View};
+use ringpost_cluster::ring::view::{Member, MemberState, Standing, View};
 use ringpost_cluster::ring::{Partitions, Seed};
 use ringpost_protocol::client::{Close, Event, Outgoing, Shared, json};
 use ringpost_protocol::link::Contents;
@@ -56,6 +56,7 @@ pub fn view_of(me: &str, names: &[&str]) -> Arc<View> {
         restarts: false,
         unstable: None,
         app: None,
+        standing: Standing::FULL,
         disk: None,
         state: MemberState::Alive,
     });

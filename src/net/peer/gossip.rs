@@ -33,7 +33,7 @@ use futures_util::stream::{self, StreamExt as _};
 use ringpost_base::error::RunError;
 use ringpost_base::id::NodeId;
 use ringpost_base::util::lock::locked;
-use ringpost_cluster::membership::seeds::Failure;
+use ringpost_cluster::membership::seeds::{Failure, SeedReply};
 use ringpost_cluster::membership::{
     Exchange, Identity, Input, Membership, Output, Target, clock_skew_error,
 };
@@ -326,7 +326,15 @@ impl GossipDriver {
                     let seed = &pool.seeds[index];
                     // Resolve the seed, and collect a node ID or an error from each address.
                     let (is_one_host, results) = match resolve(seed).await {
-                        Err(error) => (false, vec![Err(Status::unavailable(error.to_string()))]),
+                        Err(error) => {
+                            let reply = match error {
+                                ResolveError::Failed(_) => SeedReply::Silent,
+                                ResolveError::Timeout => SeedReply::Unknown,
+                            };
+                            let replies = vec![(seed.clone(), reply)];
+                            pool.gate.host.on_seed_replies(seed, replies);
+                            (false, vec![Err(Status::unavailable(error.to_string()))])
+                        }
                         Ok(addresses) => {
                             let is_one_host = is_one_host(&addresses);
                             // Query the addresses concurrently, so that an unresponsive one does
@@ -338,6 +346,7 @@ impl GossipDriver {
                             let results = stream::iter(addresses).map(query).buffer_unordered(32);
                             let (addresses, results): (Vec<_>, Vec<_>) = results.unzip().await;
                             pool.publish_addresses(seed, &addresses, &results);
+                            pool.report_replies(seed, &addresses, &results);
                             (is_one_host, results)
                         }
                     };
@@ -376,6 +385,9 @@ fn log_changes(before: &View, now: &View) {
                 info!(%node, peer, "{id} has stopped and is expected to return");
             }
             (Some(_), true) if member.draining => info!(%node, peer, "{id} has left the cluster"),
+            (Some(_), true) if !member.standing.is_reached => {
+                warn!(%node, peer, "{id} cannot be reached at its peer address");
+            }
             (Some(_), true) => warn!(%node, peer, "{id} is down"),
             (Some(_), false) if is_new => info!(%node, peer, "{id} has restarted"),
             (None, false) => info!(%node, peer, "{id} has joined the cluster"),
@@ -535,6 +547,30 @@ impl GossipPool {
             .send_if_modified(|known| known.update(seed, found.collect()));
     }
 
+    /// Tells the host what each of a seed's addresses replied.
+    fn report_replies(
+        &self,
+        seed: &str,
+        addresses: &[SocketAddr],
+        results: &[Result<NodeId, Status>],
+    ) {
+        // A host may listen on only one of its addresses.
+        let has_one_node = is_one_host(addresses) && results.iter().any(Result::is_ok);
+        let reply = |(address, result): (&SocketAddr, &Result<NodeId, Status>)| {
+            let reply = match result {
+                Ok(node) => SeedReply::Node(node.clone()),
+                Err(_) if has_one_node => return None,
+                Err(status) if super::is_refusal(status) => {
+                    SeedReply::Rejected(super::failure_reason(status, self.gate.tls.is_none()))
+                }
+                Err(_) => SeedReply::Silent,
+            };
+            Some((address.to_string(), reply))
+        };
+        let replies = addresses.iter().zip(results).filter_map(reply).collect();
+        self.gate.host.on_seed_replies(seed, replies);
+    }
+
     /// Handles the outcome of contacting a seed. `results` holds the responding node or an error
     /// for each of the seed's addresses.
     fn handle_seed_results(
@@ -546,9 +582,6 @@ impl GossipPool {
         let (host, me) = (&self.gate.host, &self.gate.me);
         let mut nodes = results.iter().flatten();
         let is_self = is_one_host && nodes.clone().any(|node| node == me);
-        if is_self && self.seeds.len() == 1 {
-            host.on_own_seed();
-        }
         // The seed works if it is this node, or if another node responded at any of its addresses.
         // Reaching only ourselves through a name that covers several hosts does not count.
         let has_responded = is_self || nodes.any(|node| node != me);
@@ -559,7 +592,6 @@ impl GossipPool {
             .min_by_key(|status| (!super::is_rejection(status), !super::is_refusal(status)));
         let failure = failure.filter(|_| !has_responded).map(|status| Failure {
             reason: super::failure_reason(status, self.gate.tls.is_none()),
-            is_refusal: failures().any(super::is_refusal),
             clock_mismatches: failures()
                 .filter(|status| status.code() == CLOCKS_DIFFER)
                 .count(),

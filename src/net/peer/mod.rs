@@ -30,7 +30,7 @@ use ringpost_base::config::Config;
 use ringpost_base::id::{Generation, NodeId, Quoted};
 use ringpost_base::metrics::counters::Counters;
 use ringpost_base::util::lock::locked;
-use ringpost_cluster::membership::seeds::FailedSeeds;
+use ringpost_cluster::membership::seeds::{FailedSeeds, SeedReply};
 use ringpost_cluster::ring::Partitions;
 use ringpost_cluster::ring::view::PeerId;
 use tonic::Status;
@@ -93,9 +93,9 @@ pub trait Host: Send + Sync {
     /// Returns `true` if the node knows of no other live member.
     fn is_alone(&self) -> bool;
 
-    /// Called when the node's only seed turns out to be the node itself, which means that it has no
-    /// other nodes to wait for.
-    fn on_own_seed(&self);
+    /// Reports a round of calls to a seed, with the reply from each of its addresses. If its name
+    /// could not be resolved, the name stands in for them.
+    fn on_seed_replies(&self, seed: &str, replies: Vec<(String, SeedReply)>);
 
     /// Adds whatever [`Self::admit`] needs on other nodes to this node's `caller`.
     fn describe(&self, caller: &mut Caller);

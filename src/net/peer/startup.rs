@@ -4,7 +4,7 @@ use ringpost_base::config::Config;
 use ringpost_base::id::Generation;
 use ringpost_cluster::membership::{Identity, Membership};
 use ringpost_cluster::ring::Partitions;
-use ringpost_cluster::ring::view::{Disk, DiskState, Member, MemberState};
+use ringpost_cluster::ring::view::{Disk, DiskState, Member, MemberState, Standing};
 
 use crate::listen::addresses::Ready;
 use crate::wire::GossipCodec;
@@ -25,6 +25,7 @@ pub fn local_member(config: &Config, ready: &Ready, generation: Generation) -> M
         restarts: false,
         unstable: None,
         app: None,
+        standing: Standing::FULL,
         disk: config.data_dir.is_some().then_some(Disk {
             state: DiskState::Working,
         }),

@@ -8,7 +8,9 @@ use prost::Message;
 use ringpost_base::config::Config;
 use ringpost_base::id::{Generation, NodeId, ZoneName};
 use ringpost_cluster::membership::{Exchange, HealthFeedback, Identity, Record};
-use ringpost_cluster::ring::view::{AppState, Disk, DiskState, Member, MemberState, Unstable};
+use ringpost_cluster::ring::view::{
+    AppState, Disk, DiskState, Member, MemberState, Standing, Unstable,
+};
 
 use super::proto::gossip_header::{IndirectProbe, Kind};
 use super::{WireError, ensure, number, proto, required};
@@ -126,6 +128,8 @@ impl From<Identity> for proto::Member {
                 Some(AppState::Failing) => proto::AppState::Failing,
                 Some(AppState::Down) => proto::AppState::Down,
             }),
+            is_starting: !value.standing.is_serving,
+            is_unreached: !value.standing.is_reached,
         }
     }
 }
@@ -161,6 +165,10 @@ impl TryFrom<proto::Member> for Identity {
             restarts: proto.restarts,
             unstable,
             app,
+            standing: Standing {
+                is_serving: !proto.is_starting,
+                is_reached: !proto.is_unreached,
+            },
             disk: proto.disk.map(Disk::try_from).transpose()?,
             state: MemberState::Alive,
         };

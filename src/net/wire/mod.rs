@@ -21,7 +21,7 @@ pub mod proto {
 
 /// The version of the protocol between nodes. A node refuses peers with another one, so raising it
 /// would end rolling upgrades. CONTRIBUTING.md says how to extend the messages without that.
-pub const PROTOCOL_VERSION: u32 = 41;
+pub const PROTOCOL_VERSION: u32 = 42;
 
 /// Why a value from a peer or from the disk is refused. Nothing of it was used, and the same bytes
 /// would be refused again.

@@ -5,7 +5,7 @@ use foca::Codec as _;
 use prost::Message as _;
 use ringpost_base::id::{Generation, NodeId};
 use ringpost_cluster::membership::{Exchange, HealthFeedback, Identity, Record};
-use ringpost_cluster::ring::view::{Disk, DiskState, Member, MemberState, Unstable};
+use ringpost_cluster::ring::view::{Disk, DiskState, Member, MemberState, Standing, Unstable};
 
 use super::{GossipCodec, WireError, proto};
 
@@ -47,7 +47,7 @@ fn encoding_matches_the_golden_file() {
 
 #[test]
 fn protocol_version_is_pinned() {
-    assert_eq!(super::PROTOCOL_VERSION, 41);
+    assert_eq!(super::PROTOCOL_VERSION, 42);
 }
 
 fn node(id: &str) -> Member {
@@ -65,6 +65,7 @@ fn node(id: &str) -> Member {
         restarts: false,
         unstable: None,
         app: None,
+        standing: Standing::FULL,
         disk: None,
         state: MemberState::Alive,
     }

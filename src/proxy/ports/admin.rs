@@ -11,7 +11,7 @@ use hyper::http::request::Parts;
 use hyper::{Request, StatusCode};
 use percent_encoding::percent_decode_str;
 use ringpost_base::util::headers::single;
-use ringpost_cluster::ring::view::{Member, View};
+use ringpost_cluster::ring::view::Member;
 use ringpost_net::credentials::{ApiKeys, KeyPermissions, Reloadable};
 use ringpost_net::listen::browsers::{reject_browsers, reject_foreign_hosts};
 use ringpost_net::peer::Host as _;
@@ -21,9 +21,11 @@ use tokio_util::sync::CancellationToken;
 
 use super::status;
 use crate::error::{Error, full};
-use crate::forward::{Forwarder, ROUTE_TIMEOUT, Reply};
+use crate::forward::{Forwarder, Reply};
 use crate::rules::headers::{FROM, Sender, prepare_request};
-use crate::rules::target::{Target, ring};
+use crate::rules::holds::is_counted;
+use crate::rules::search::ROUTE_TIMEOUT;
+use crate::rules::target::{Key, Refusal, Target};
 use crate::upstream::discard;
 
 /// Maximum body size for `/v1/all`. Unlike other bodies, it is held in memory, so that one slow app
@@ -54,9 +56,8 @@ impl AdminPort {
                 }
                 let (head, body) = self.readdress(node, request, path, sender)?;
                 let key: Vec<u8> = percent_decode_str(key).collect();
-                let route = node
-                    .route(&Target::of_key(&node.cluster.view(), &key))
-                    .await?;
+                let key = Key::new(&node.cluster.view(), &key);
+                let route = node.route(Some(key)).await?;
                 node.send(route, Request::from_parts(head, body.boxed()), reset)
                     .await
             }
@@ -65,7 +66,7 @@ impl AdminPort {
                 broadcast(node, head, body).await
             }
             ["v1", "cluster"] => Ok(status::cluster(node).into()),
-            ["locate"] => status::locate(node, &uri).map(Into::into),
+            ["locate"] => status::locate(node, &uri).await.map(Into::into),
             ["metrics"] => Ok(status::metrics(node).await.into()),
             _ => Err(Error::NotFound),
         }
@@ -125,7 +126,7 @@ impl AdminPort {
     }
 }
 
-/// Passes a request to every app in the ring, and responds with the status from each.
+/// Passes a request to every app that can have keys, and responds with the status from each.
 async fn broadcast(node: &Arc<Forwarder>, mut head: Parts, body: Incoming) -> Result<Reply, Error> {
     if head.headers.contains_key(UPGRADE) {
         return Err(Error::BadRequest("a WebSocket cannot go to all apps"));
@@ -149,35 +150,37 @@ async fn broadcast(node: &Arc<Forwarder>, mut head: Parts, body: Incoming) -> Re
         node.metrics.unavailable.inc();
         return Err(Error::Unavailable);
     }
-    let statuses = ring(&view).map(async |member| {
-        let sending = send_to(node, &view, member, head.clone(), body.clone());
-        let status = timeout(ROUTE_TIMEOUT, sending).await.ok().flatten();
-        (
-            member.id.to_string(),
-            status.unwrap_or(StatusCode::BAD_GATEWAY).as_u16().into(),
-        )
+    let members = view.members.iter();
+    let members = members.filter(|member| is_counted(member) && member.standing.is_serving);
+    let statuses = members.map(async |member| {
+        let sending = send_to(node, member, head.clone(), body.clone());
+        let status = timeout(ROUTE_TIMEOUT, sending).await;
+        let status = status.unwrap_or(Some(StatusCode::BAD_GATEWAY))?;
+        Some((member.id.to_string(), status.as_u16().into()))
     });
-    let nodes = Map::from_iter(join_all(statuses.collect::<Vec<_>>()).await);
+    let statuses = join_all(statuses.collect::<Vec<_>>()).await;
+    let nodes = Map::from_iter(statuses.into_iter().flatten());
     Ok(status::json(&json!({ "nodes": nodes })).into())
 }
 
 /// Makes one attempt to reach a member's app, because waiting for a dead one would delay the
-/// response about all the others.
+/// response about all the others. Returns `None` if the member is out of the ring and holds nothing.
 async fn send_to(
     node: &Arc<Forwarder>,
-    view: &View,
     member: &Member,
     head: Parts,
     body: Bytes,
 ) -> Option<StatusCode> {
-    let route = node
-        .try_route(&Target::Node(member.id.clone()), view)
-        .await?;
+    let target = Target::Node(member.id.clone());
+    let route = match node.offer(member, target, None).await {
+        Ok(route) => route,
+        Err(Refusal::OutOfRing) => return None,
+        Err(_) => return Some(StatusCode::BAD_GATEWAY),
+    };
     let request = Request::from_parts(head, full(body));
-    let reply = node
-        .send(route, request, &CancellationToken::new())
-        .await
-        .ok()?;
+    let Ok(reply) = node.send(route, request, &CancellationToken::new()).await else {
+        return Some(StatusCode::BAD_GATEWAY);
+    };
     let (head, body) = reply.response.into_parts();
     node.tasks.spawn(timeout(ROUTE_TIMEOUT, discard(body)));
     Some(head.status)

@@ -15,7 +15,7 @@ use crate::error::Error;
 use crate::forward::{Forwarder, Reply};
 use crate::rules::headers::{Sender, prepare_request};
 use crate::rules::key::{self, AmbiguousKey};
-use crate::rules::target::Target;
+use crate::rules::target::Key;
 
 #[derive(Default)]
 pub struct ClientPort {
@@ -33,15 +33,13 @@ impl ClientPort {
         let (mut head, body) = request.into_parts();
         prepare_request(&mut head, sender).map_err(Error::BadRequest)?;
         // Look for the key in the request as the app will see it.
-        let target = match key::find(&node.config.keys, &head.uri, &head.headers) {
-            Ok(Some(key)) => Target::of_key(&node.cluster.view(), &key),
-            Ok(None) => Target::Any,
-            Err(AmbiguousKey) => return Err(Error::BadRequest("the request has several keys")),
-        };
-        if target == Target::Any && head.headers.contains_key(UPGRADE) {
+        let key = key::find(&node.config.keys, &head.uri, &head.headers);
+        let key = key.map_err(|AmbiguousKey| Error::BadRequest("the request has several keys"))?;
+        let key = key.map(|key| Key::new(&node.cluster.view(), &key));
+        if key.is_none() && head.headers.contains_key(UPGRADE) {
             self.report_keyless_upgrade(node, head.uri.path());
         }
-        let route = node.route(&target).await?;
+        let route = node.route(key).await?;
         node.send(route, Request::from_parts(head, body.boxed()), reset)
             .await
     }

@@ -145,7 +145,9 @@ impl Connection {
             // The app still sends messages while its sessions are being closed.
             closes_on_stop: self.listener.is_for_clients(),
         };
-        let _in_progress = policy.closes_on_stop.then(|| node.in_progress.token());
+        let _in_progress = policy
+            .closes_on_stop
+            .then(|| node.cluster.in_progress.token());
         match timeout_at(policy.deadline, self.listener.handshake(tcp)).await {
             Ok(Ok(socket)) => {
                 self.sender.has_tls = matches!(socket, tls::Socket::Right(_));

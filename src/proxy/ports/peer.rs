@@ -1,11 +1,11 @@
-//! The owner's side of forwarding. [`upstream`](crate::upstream) describes the protocol.
+//! The receiving side of calls between nodes. [`peers`](crate::peers) describes the protocol.
 
 use std::sync::{Arc, Mutex};
 
 use futures_util::future::BoxFuture;
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
-use hyper::{Request, StatusCode};
+use hyper::{Request, Response};
 use ringpost_base::util::lock::locked;
 use ringpost_net::peer::connection::PeerStream;
 use ringpost_net::peer::{Connection, RpcFuture, Services};
@@ -15,10 +15,10 @@ use tonic::Status;
 
 use super::listener::HEADERS_MAX;
 use crate::downstream::{self, Handler, Policy};
-use crate::error::{Error, text};
+use crate::error::{Error, full};
 use crate::forward::{Forwarder, Reply, Route};
+use crate::peers::{Call, encode_message, encode_verdict, read_message};
 use crate::socket::configure_peer;
-use crate::upstream::parse_offer;
 
 pub struct PeerPort(pub Arc<Forwarder>);
 
@@ -58,12 +58,24 @@ struct PeerConnection {
 }
 
 impl PeerConnection {
-    /// Connects to the app if this node serves the offered target. It never forwards again, so a
-    /// request takes one hop even while the nodes disagree.
-    async fn consider(&self, offer: Request<Incoming>) -> Option<Route> {
-        let view = self.node.cluster.view();
-        let target = parse_offer(&offer).filter(|target| target.is_served_here(&view))?;
-        self.node.try_route(&target, &view).await
+    async fn on_call(&self, request: Request<Incoming>) -> Result<Reply, Error> {
+        const INVALID: Error = Error::BadRequest("the call is invalid");
+        let holder = &self.node.cluster.holder;
+        let verdict = match Call::parse(&request).ok_or(INVALID)? {
+            Call::Offer(target, referrer) => {
+                let accepted = self.node.accept(&target, referrer.as_ref()).await;
+                accepted.map(|route| *locked(&self.accepted) = Some(route))
+            }
+            Call::Locate(key, referrer) => holder.locate(key, referrer.as_ref()),
+            Call::Ask => {
+                let question = read_message(request.into_body()).await;
+                let question = question.map_err(|_| INVALID)?;
+                let answer = holder.with(|holds, now| holds.answer(now, &question));
+                holder.has_questions.notify_one();
+                return Ok(Response::new(full(encode_message(&answer))).into());
+            }
+        };
+        Ok(encode_verdict(verdict).into())
     }
 }
 
@@ -82,13 +94,15 @@ impl Handler for PeerConnection {
                     .send(route, request.map(Incoming::boxed), reset)
                     .await;
             }
-            let route = self.consider(request).await;
-            let status = match route {
-                Some(_) => StatusCode::NO_CONTENT,
-                None => StatusCode::MISDIRECTED_REQUEST,
-            };
-            *locked(&self.accepted) = route;
-            Ok(text(status, "").into())
+            self.on_call(request).await
         })
+    }
+
+    /// An entry node that freezes after its offer never sends the request.
+    fn delays_release(&self) -> bool {
+        let accepted = locked(&self.accepted);
+        accepted
+            .as_ref()
+            .is_some_and(|it| it.lease.delays_release())
     }
 }

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use crate::error::{Body, Error, respond, text};
 use crate::forward::Forwarder;
 use crate::rules::key::{self, KeySource};
-use crate::rules::target::{Target, is_in_ring};
+use crate::rules::target::{Key, is_in_ring};
 
 pub fn json(value: &Value) -> Response<Body> {
     respond(StatusCode::OK, "application/json", value.to_string())
@@ -48,6 +48,8 @@ pub fn cluster(node: &Forwarder) -> Response<Body> {
                 Some(AppState::Down) | None => "down",
             },
             "draining": member.draining,
+            "serving": member.standing.is_serving,
+            "reached": member.standing.is_reached,
             "in_ring": is_in_ring(&view, &member.id),
             "url": member.url,
             "peer": member.peer,
@@ -55,6 +57,7 @@ pub fn cluster(node: &Forwarder) -> Response<Body> {
             "share": view.share(&member.id),
         })
     };
+    let (not_ready, holds) = (node.cluster.why_not_ready(), node.cluster.holder.count());
     let seeds = node.cluster.failed_seeds();
     let failed_seeds = seeds.list();
     let failed_seeds =
@@ -64,24 +67,30 @@ pub fn cluster(node: &Forwarder) -> Response<Body> {
         "mode": "proxy",
         "digest": view.ring.digest.to_string(),
         "sessions": node.metrics.websockets.get(),
+        "holds": holds,
+        "not_ready": not_ready,
         "members": view.members.iter().map(describe).collect::<Value>(),
         "failed_seeds": failed_seeds.collect::<Value>(),
     }))
 }
 
-/// `/locate?user=KEY`: the owner of a key.
-pub fn locate(node: &Forwarder, uri: &Uri) -> Result<Response<Body>, Error> {
+/// `/locate?user=KEY`: the node that holds a key, or that would take it.
+pub async fn locate(node: &Forwarder, uri: &Uri) -> Result<Response<Body>, Error> {
     let source = KeySource::Query("user".to_owned());
     let Ok(Some(key)) = key::find(&[source], uri, &HeaderMap::new()) else {
         return Err(Error::BadRequest("name one key, as in /locate?user=KEY"));
     };
     let view = node.cluster.view();
-    let owner = Target::of_key(&view, &key).candidates(&view).pop();
-    let owner = owner.ok_or(Error::Unavailable)?;
-    let user = String::from_utf8_lossy(&key);
-    Ok(json(
-        &json!({"user": user, "node": owner.id.as_str(), "url": owner.url}),
-    ))
+    if view.ring.is_empty() {
+        return Err(Error::Unavailable);
+    }
+    let member = node.locate(Key::new(&view, &key)).await?;
+    Ok(json(&json!({
+        "user": String::from_utf8_lossy(&key),
+        "node": member.id.as_str(),
+        "url": member.url,
+        "local": member.id == view.me,
+    })))
 }
 
 /// `/metrics`, in the Prometheus text format.

@@ -7,15 +7,18 @@
 use std::net::IpAddr;
 
 use hyper::header::{
-    CONNECTION, CONTENT_LENGTH, HOST, HeaderName, HeaderValue, TRANSFER_ENCODING, UPGRADE,
+    ACCEPT, CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, HOST, HeaderName, HeaderValue,
+    TRANSFER_ENCODING, UPGRADE,
 };
 use hyper::http::{request, response};
-use hyper::{HeaderMap, Method, StatusCode, Uri, Version};
+use hyper::{HeaderMap, Method, Request, StatusCode, Uri, Version};
 
 /// Marks a request that came through an admin port, and names that node.
 pub const FROM: HeaderName = HeaderName::from_static("ringpost-from");
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
+/// The media type of server-sent events.
+pub const EVENT_STREAM: &str = "text/event-stream";
 
 /// Headers that apply to one connection only, besides those that `Connection` lists. Without
 /// `Trailer`, hyper sends no trailers. It answers `Expect` itself.
@@ -97,6 +100,22 @@ pub fn prepare_response(
     }
     head.version = Version::HTTP_11;
     Ok(())
+}
+
+/// Returns whether a request is for server-sent events, as from a browser's `EventSource`.
+pub fn wants_event_stream<B>(request: &Request<B>) -> bool {
+    request.method() == Method::GET && tokens(request.headers(), &ACCEPT).any(is_event_stream)
+}
+
+/// Returns whether a response consists of server-sent events.
+pub fn has_event_stream(head: &response::Parts) -> bool {
+    tokens(&head.headers, &CONTENT_TYPE).any(is_event_stream)
+}
+
+fn is_event_stream(media_type: &[u8]) -> bool {
+    let essence = media_type.split(|byte| *byte == b';').next();
+    let essence = essence.unwrap_or_default().trim_ascii();
+    essence.eq_ignore_ascii_case(EVENT_STREAM.as_bytes())
 }
 
 /// Returns the host that a request is for (RFC 9112, section 3.2).
@@ -187,7 +206,7 @@ fn add_upgrade(headers: &mut HeaderMap) {
 
 #[cfg(test)]
 mod tests {
-    use hyper::{Request, Response};
+    use hyper::Response;
 
     use super::*;
 

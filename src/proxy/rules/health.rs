@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use ringpost_cluster::ring::view::AppState;
 
-/// How long checks must fail before the node leaves the ring. Keys stay put through a quick restart
-/// of the app.
+/// How long checks must fail before the node leaves the ring, and how long the app must refuse
+/// connections before the node releases its keys. They stay put through a quick restart of the app.
 const LEAVE_AFTER: Duration = Duration::from_secs(5);
-/// How long checks must pass before the node returns. Each return disconnects its share of the
-/// clients, so an app that keeps crashing must stay out.
+/// How long checks must pass before the node returns. An app that keeps crashing must get no
+/// new keys.
 const RETURN_AFTER: Duration = Duration::from_secs(10);
 
 /// Times are measured from an arbitrary common origin.
@@ -51,6 +51,21 @@ impl Health {
     }
 }
 
+/// Tells an app that is gone from one that is merely unhealthy. A slow app still has its rooms in
+/// memory, so only one that refuses connections has nothing to lose.
+#[derive(Debug, Default)]
+pub struct Refusals {
+    since: Option<Duration>,
+}
+
+impl Refusals {
+    /// Records whether a check's connection was refused. Returns whether the app is gone.
+    pub fn record(&mut self, was_refused: bool, now: Duration) -> bool {
+        self.since = was_refused.then(|| self.since.unwrap_or(now));
+        self.since.is_some_and(|since| now >= since + LEAVE_AFTER)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -67,6 +82,13 @@ mod tests {
             }
         };
         (0..).zip(checks.chars()).map(record).collect()
+    }
+
+    #[test]
+    fn an_app_is_gone_after_five_seconds_of_refusals_in_a_row() {
+        let mut refusals = Refusals::default();
+        let is_gone = |second: &u64| refusals.record(*second != 5, Duration::from_secs(*second));
+        assert_eq!((0..20).find(is_gone), Some(11));
     }
 
     #[test]

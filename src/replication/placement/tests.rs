@@ -25,6 +25,7 @@ fn view(members: &[(&str, MemberState)]) -> View {
         restarts: false,
         unstable: None,
         app: None,
+        standing: ringpost_cluster::ring::view::Standing::FULL,
         disk: None,
         state: *state,
     });

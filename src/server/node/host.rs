@@ -5,7 +5,7 @@ use std::sync::{Arc, MutexGuard};
 use ringpost_base::id::Generation;
 use ringpost_base::metrics::counters::Counters;
 use ringpost_cluster::map::identity::{ClusterIdentity, Contact, Rejection, Relation};
-use ringpost_cluster::membership::seeds::FailedSeeds;
+use ringpost_cluster::membership::seeds::{FailedSeeds, SeedReply};
 use ringpost_cluster::ring::view::{MemberState, PeerId};
 use ringpost_engine::router::Router;
 use ringpost_engine::service::Readiness;
@@ -19,6 +19,7 @@ pub(super) struct NodeHost {
     /// See [`ArchiveStore::file_id`](ringpost_archive::ArchiveStore::file_id). `None` without an
     /// archive.
     pub archive_file: Option<u64>,
+    pub has_one_seed: bool,
 }
 
 impl NodeHost {
@@ -86,8 +87,13 @@ impl Host for NodeHost {
         self.router.topology().links().next().is_none()
     }
 
-    fn on_own_seed(&self) {
-        self.router.cluster.bootstrap();
+    /// A node that is its own only seed has no other nodes to wait for.
+    fn on_seed_replies(&self, _: &str, replies: Vec<(String, SeedReply)>) {
+        let own = SeedReply::Node(self.router.topology().view.me.clone());
+        let is_own = !replies.is_empty() && replies.iter().all(|(_, reply)| *reply == own);
+        if self.has_one_seed && is_own {
+            self.router.cluster.bootstrap();
+        }
     }
 
     fn describe(&self, caller: &mut Caller) {

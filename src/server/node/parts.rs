@@ -174,6 +174,7 @@ impl Parts {
             router: Arc::clone(&self.router),
             readiness: Arc::clone(&self.readiness),
             archive_file: store.map(ArchiveStore::file_id),
+            has_one_seed: config.seeds.len() == 1,
         };
         PeerGate::new(config, tls, Arc::new(host))
     }

@@ -8,7 +8,7 @@ use prost::Message as _;
 use ringpost::config::GossipConfig;
 use ringpost::id::{Generation, NodeId};
 use ringpost_cluster::membership::{Exchange, Identity, Input, Membership, Output};
-use ringpost_cluster::ring::view::{Member, MemberState};
+use ringpost_cluster::ring::view::{Member, MemberState, Standing};
 use ringpost_net::wire::{GossipCodec, proto};
 
 /// The size of the smallest member record: a one-letter ID, a generation and a weight.
@@ -117,6 +117,7 @@ fn identity(id: &str) -> Identity {
         restarts: false,
         unstable: None,
         app: None,
+        standing: Standing::FULL,
         disk: None,
         state: MemberState::Alive,
     })

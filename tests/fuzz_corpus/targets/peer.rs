@@ -13,7 +13,7 @@ use ringpost_chat::{FeedConfig, PartitionConfig, Resume, StreamLimits};
 use ringpost_cluster::map::{
     Coordinator, ExclusiveResources, MapState, PartitionMap, Registration, Token,
 };
-use ringpost_cluster::ring::view::{Member, MemberState, View};
+use ringpost_cluster::ring::view::{Member, MemberState, Standing, View};
 use ringpost_cluster::ring::{Partitions, Seed};
 use ringpost_engine::router::{
     PeerLink, Recovery, ReplyQueue, Router, RouterConfig, Session, SessionConfig,
@@ -463,6 +463,7 @@ fn view(count: usize) -> Arc<View> {
         restarts: false,
         unstable: None,
         app: None,
+        standing: Standing::FULL,
         disk: None,
         state: MemberState::Alive,
     };

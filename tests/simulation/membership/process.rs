@@ -7,7 +7,7 @@ use ringpost::config::GossipConfig;
 use ringpost::id::{Generation, NodeId};
 use ringpost_cluster::membership::{Identity, Membership, Output};
 use ringpost_cluster::ring::Partitions;
-use ringpost_cluster::ring::view::{Member, MemberState, View};
+use ringpost_cluster::ring::view::{Member, MemberState, Standing, View};
 use ringpost_net::wire::GossipCodec;
 
 /// 4,096 partitions, because the largest simulated cluster has 1,000 nodes.
@@ -53,6 +53,7 @@ impl Process {
             restarts: false,
             unstable: None,
             app: None,
+            standing: Standing::FULL,
             disk: None,
             state: MemberState::Alive,
         });

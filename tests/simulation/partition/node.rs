@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 
 use ringpost_base::id::{Generation, NodeId};
 use ringpost_cluster::map::{DirectoryId, Incarnation, MapState};
-use ringpost_cluster::ring::view::{Intent, LazyRing, Member, MemberState, View};
+use ringpost_cluster::ring::view::{Intent, LazyRing, Member, MemberState, Standing, View};
 use ringpost_cluster::ring::{PartitionId, Partitions, Seed};
 use ringpost_replication::{
     ChunkPriority, IncarnationStatus, Journal, Members, MessageOf, Millis, Offset, Partition,
@@ -84,6 +84,7 @@ pub fn view_of(me: usize, rumors: &[Rumor]) -> View {
         restarts: rumor.restarts,
         unstable: None,
         app: None,
+        standing: Standing::FULL,
         disk: None,
         state: if rumor.is_down {
             MemberState::Down

@@ -7,7 +7,9 @@ use std::sync::Arc;
 
 use rand::RngExt as _;
 use ringpost::id::{Generation, NodeId, StreamKey, ZoneName};
-use ringpost_cluster::ring::view::{Disk, DiskState, Member, MemberState, Unstable, View};
+use ringpost_cluster::ring::view::{
+    Disk, DiskState, Member, MemberState, Standing, Unstable, View,
+};
 use ringpost_cluster::ring::{PartitionId, Partitions, Seed};
 
 use super::scenario::{MS, SECOND};
@@ -120,6 +122,7 @@ impl Rings {
             unstable: record.unstable.then_some(Unstable::Slow),
             disk: self.has_disks.then_some(DISK),
             app: None,
+            standing: Standing::FULL,
             state: if record.down {
                 MemberState::Down
             } else {

@@ -11,7 +11,7 @@ use hyper_util::rt::TokioIo;
 use prost::Message as _;
 use ringpost::id::{Generation, NodeId};
 use ringpost_cluster::membership::{Exchange, Identity, Record};
-use ringpost_cluster::ring::view::{Member, MemberState};
+use ringpost_cluster::ring::view::{Member, MemberState, Standing};
 use ringpost_net::wire::proto::peer_client::PeerClient;
 use ringpost_net::wire::{GossipCodec, PROTOCOL_VERSION, proto as gossip};
 use ringpost_protocol::wire::proto;
@@ -219,6 +219,7 @@ impl Caller {
             restarts: false,
             unstable: None,
             app: None,
+            standing: Standing::FULL,
             disk: None,
             state: MemberState::Alive,
         }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use ringpost::id::{Generation, NodeId};
 use ringpost_cluster::membership::{Exchange, Identity, Record};
-use ringpost_cluster::ring::view::{Member, MemberState};
+use ringpost_cluster::ring::view::{Member, MemberState, Standing};
 use ringpost_net::wire::proto::peer_client::PeerClient;
 use ringpost_net::wire::{PROTOCOL_VERSION, proto};
 use ringpost_testkit::Node;
@@ -52,6 +52,7 @@ fn exchange(peer: &str, url: &str) -> proto::MemberList {
         restarts: false,
         unstable: None,
         app: None,
+        standing: Standing::FULL,
         disk: None,
         state: MemberState::Alive,
     });

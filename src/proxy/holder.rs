@@ -1,0 +1,109 @@
+//! Shares this node's [`Holds`] between its tasks, and tells connections when their key is released.
+//!
+//! One lock covers accepting a request, answering a question and changing views, which must exclude
+//! each other.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use ringpost_base::id::NodeId;
+use ringpost_base::util::lock::locked;
+use tokio::sync::{Notify, SetOnce};
+use tokio::time::Instant;
+
+use crate::rules::holds::Holds;
+use crate::rules::target::{Key, Refusal};
+
+pub struct Holder {
+    state: Mutex<State>,
+    origin: Instant,
+    /// Notified when a question may have become due.
+    pub has_questions: Notify,
+}
+
+struct State {
+    holds: Holds,
+    /// When each key with requests in progress was released.
+    releases: HashMap<Key, Arc<SetOnce<Instant>>>,
+}
+
+impl Holder {
+    pub fn new(holds: Holds) -> Arc<Self> {
+        let releases = HashMap::new();
+        Arc::new(Self {
+            state: Mutex::new(State { holds, releases }),
+            origin: Instant::now(),
+            has_questions: Notify::new(),
+        })
+    }
+
+    /// Runs `f` with the current time, and then signals any keys that it has released.
+    pub fn with<R>(&self, f: impl FnOnce(&mut Holds, Duration) -> R) -> R {
+        let state = &mut *locked(&self.state);
+        let result = f(&mut state.holds, self.origin.elapsed());
+        for key in state.holds.take_released() {
+            // A key is released only once.
+            let _ = state.releases[&key].set(Instant::now());
+        }
+        result
+    }
+
+    /// See [`Holds::locate`].
+    pub fn locate(&self, key: Key, referrer: Option<&NodeId>) -> Result<(), Refusal> {
+        self.with(|holds, now| holds.locate(now, key, referrer))
+            .inspect_err(|refusal| self.on_refusal(refusal))
+    }
+
+    /// See [`Holds::accept`].
+    pub fn accept(self: &Arc<Self>, key: Key, referrer: Option<&NodeId>) -> Result<Hold, Refusal> {
+        let state = &mut *locked(&self.state);
+        let accepted = state.holds.accept(self.origin.elapsed(), key, referrer);
+        accepted.inspect_err(|refusal| self.on_refusal(refusal))?;
+        Ok(Hold {
+            holder: Arc::clone(self),
+            key,
+            released_at: Arc::clone(state.releases.entry(key).or_default()),
+            has_reached_app: AtomicBool::new(false),
+        })
+    }
+
+    fn on_refusal(&self, refusal: &Refusal) {
+        if *refusal == Refusal::NotNow {
+            self.has_questions.notify_one();
+        }
+    }
+
+    pub fn count(&self) -> usize {
+        self.with(|holds, _| holds.count())
+    }
+}
+
+/// One request's share in a hold. Drop it once the app's side of the request is over.
+pub struct Hold {
+    holder: Arc<Holder>,
+    key: Key,
+    pub released_at: Arc<SetOnce<Instant>>,
+    has_reached_app: AtomicBool,
+}
+
+impl Hold {
+    /// Records that the request is being sent to the app.
+    pub fn mark_used(&self) {
+        self.has_reached_app.store(true, Ordering::Relaxed);
+    }
+}
+
+impl Drop for Hold {
+    fn drop(&mut self) {
+        // A poisoned lock has already stopped the node.
+        let Ok(mut state) = self.holder.state.lock() else {
+            return;
+        };
+        let (now, was_used) = (self.holder.origin.elapsed(), self.has_reached_app.get_mut());
+        if state.holds.finish(now, self.key, *was_used) {
+            state.releases.remove(&self.key);
+        }
+    }
+}

@@ -1,0 +1,234 @@
+//! Calls to other nodes, over HTTP/1.1 on authenticated [`raw`] connections.
+//!
+//! A request must never be repeated once an app may have seen it. So a peer first receives an
+//! *offer*, which names the target but holds nothing of the request. It accepts only if it serves
+//! that target and has connected to its app. The next request on the connection is then the real
+//! one. Connections are reused, but never shared, so a stalled client holds up no other.
+//!
+//! | Call | Response |
+//! | --- | --- |
+//! | `OFFER /keys/HASH[/REFERRER]`, `OFFER /nodes/ID`, `OFFER /any` | 204, or a refusal |
+//! | `LOCATE /keys/HASH[/REFERRER]`, which no request follows | 204, or a refusal |
+//! | `ASK /`, with a [`Question`] in MessagePack | 200 with an [`Answer`], or nil |
+
+use std::collections::HashMap;
+use std::io;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::{BodyExt as _, Limited};
+use hyper::body::Incoming;
+use hyper::header::{HeaderName, LOCATION};
+use hyper::{Request, Response, StatusCode};
+use ringpost_base::config::millis;
+use ringpost_base::id::NodeId;
+use ringpost_base::util::lock::locked;
+use ringpost_cluster::ring::view::Member;
+use ringpost_net::peer::{PeerGate, raw};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::error::{Body, full};
+use crate::rules::holds::{Answer, Question};
+use crate::rules::target::{Key, Refusal, Target};
+use crate::socket::configure_peer;
+use crate::upstream::Upstream;
+
+/// How long an unused connection to a peer is kept. This bounds their number by the recent load.
+const IDLE_MAX: Duration = Duration::from_secs(2);
+/// Maximum number of new connections in progress to one peer. Further requests wait. A peer evicts
+/// unfinished handshakes beyond a few hundred, which a wave of reconnecting clients would exceed.
+const DIALS_MAX: usize = 64;
+/// Maximum size of a question or an answer. A question can list a million keys twice, at 9 bytes.
+const MESSAGE_BYTES_MAX: usize = 32 * 1024 * 1024;
+const REMAINING_MS: HeaderName = HeaderName::from_static("remaining-ms");
+
+/// What a peer wants.
+#[derive(Debug)]
+pub enum Call {
+    /// The second field is the node that named this one, if any.
+    Offer(Target, Option<NodeId>),
+    Locate(Key, Option<NodeId>),
+    Ask,
+}
+
+impl Call {
+    fn to_request(&self, body: Bytes) -> Request<Body> {
+        let of_key = |Key(hash): Key, referrer: &Option<NodeId>| match referrer {
+            Some(referrer) => format!("/keys/{hash}/{referrer}"),
+            None => format!("/keys/{hash}"),
+        };
+        let (method, path) = match self {
+            Self::Offer(Target::Key(key), referrer) => ("OFFER", of_key(*key, referrer)),
+            Self::Offer(Target::Node(id), _) => ("OFFER", format!("/nodes/{id}")),
+            Self::Offer(Target::Any, _) => ("OFFER", "/any".to_owned()),
+            Self::Locate(key, referrer) => ("LOCATE", of_key(*key, referrer)),
+            Self::Ask => ("ASK", "/".to_owned()),
+        };
+        let request = Request::builder().method(method).uri(path).body(full(body));
+        request.expect("a node ID is a valid path segment")
+    }
+
+    /// Returns `None` if the request is not a valid call.
+    pub fn parse<B>(request: &Request<B>) -> Option<Self> {
+        let mut segments = request.uri().path().split('/').skip(1);
+        let (kind, name) = (segments.next()?, segments.next().unwrap_or_default());
+        let referrer = segments.next().map(NodeId::new).transpose().ok()?;
+        let key = || name.parse().ok().map(Key);
+        Some(match (request.method().as_str(), kind) {
+            ("OFFER", "keys") => Self::Offer(Target::Key(key()?), referrer),
+            ("OFFER", "nodes") => Self::Offer(Target::Node(NodeId::new(name).ok()?), None),
+            ("OFFER", "any") => Self::Offer(Target::Any, None),
+            ("LOCATE", "keys") => Self::Locate(key()?, referrer),
+            ("ASK", "") => Self::Ask,
+            _ => return None,
+        })
+    }
+}
+
+/// Returns the response to an offer or a lookup.
+pub fn encode_verdict(verdict: Result<(), Refusal>) -> Response<Body> {
+    let status = |status| Response::builder().status(status);
+    let response = match verdict {
+        Ok(()) => status(StatusCode::NO_CONTENT),
+        Err(Refusal::Elsewhere(node)) => {
+            status(StatusCode::MISDIRECTED_REQUEST).header(LOCATION, node.as_str())
+        }
+        Err(Refusal::Releasing(remaining)) => {
+            status(StatusCode::LOCKED).header(REMAINING_MS, millis(remaining) + 1)
+        }
+        Err(Refusal::NotNow) => status(StatusCode::SERVICE_UNAVAILABLE),
+        Err(Refusal::Full) => status(StatusCode::INSUFFICIENT_STORAGE),
+        Err(Refusal::OutOfRing) => status(StatusCode::GONE),
+    };
+    response.body(full("")).expect("a node ID is visible ASCII")
+}
+
+fn decode_verdict<B>(response: &Response<B>) -> Result<(), Refusal> {
+    let header = |name| response.headers().get(name)?.to_str().ok();
+    let refusal = match response.status() {
+        StatusCode::NO_CONTENT => return Ok(()),
+        StatusCode::MISDIRECTED_REQUEST => {
+            let node = header(LOCATION).and_then(|id| NodeId::new(id).ok());
+            node.map(Refusal::Elsewhere)
+        }
+        StatusCode::LOCKED => {
+            let remaining_ms = header(REMAINING_MS).and_then(|ms| ms.parse::<u32>().ok());
+            remaining_ms.map(|ms| Refusal::Releasing(Duration::from_millis(ms.into())))
+        }
+        StatusCode::INSUFFICIENT_STORAGE => Some(Refusal::Full),
+        StatusCode::GONE => Some(Refusal::OutOfRing),
+        _ => None,
+    };
+    Err(refusal.unwrap_or(Refusal::NotNow))
+}
+
+/// Encodes a question or an answer.
+pub fn encode_message(message: &impl Serialize) -> Bytes {
+    let bytes = rmp_serde::to_vec_named(message);
+    bytes.expect("the message is plain data").into()
+}
+
+/// Reads a question or an answer.
+pub async fn read_message<T: DeserializeOwned>(body: Incoming) -> io::Result<T> {
+    let body = Limited::new(body, MESSAGE_BYTES_MAX).collect().await;
+    rmp_serde::from_slice(&body.map_err(io::Error::other)?.to_bytes()).map_err(io::Error::other)
+}
+
+/// The connections to other nodes.
+pub struct Peers {
+    gate: Arc<PeerGate>,
+    peers: Mutex<HashMap<NodeId, Peer>>,
+}
+
+struct Peer {
+    /// The unused connections, oldest first, with the time of their last use.
+    idle: Vec<(Instant, Upstream)>,
+    dials: Arc<Semaphore>,
+}
+
+impl Peers {
+    pub fn new(gate: Arc<PeerGate>) -> Self {
+        let peers = Mutex::default();
+        Self { gate, peers }
+    }
+
+    /// Makes an offer or a lookup. If `peer` accepts, returns the connection, on which the request
+    /// must follow an offer.
+    pub async fn offer(&self, peer: &Member, call: &Call) -> Result<Upstream, Refusal> {
+        let (upstream, response) = self.call(peer, call, Bytes::new()).await.map_err(|error| {
+            tracing::debug!(to = %peer.id, %error, "cannot call a peer");
+            Refusal::NotNow
+        })?;
+        if let Err(refusal) = decode_verdict(&response) {
+            self.keep(&peer.id, upstream);
+            return Err(refusal);
+        }
+        Ok(upstream)
+    }
+
+    /// Asks `peer` which keys it holds. Returns `None` if its membership differs.
+    pub async fn ask(&self, peer: &Member, question: &Question) -> io::Result<Option<Answer>> {
+        let question = encode_message(question);
+        let (upstream, response) = self.call(peer, &Call::Ask, question).await?;
+        let answer = read_message(response.into_body()).await?;
+        self.keep(&peer.id, upstream);
+        Ok(answer)
+    }
+
+    async fn call(
+        &self,
+        peer: &Member,
+        call: &Call,
+        body: Bytes,
+    ) -> io::Result<(Upstream, Response<Incoming>)> {
+        let (idle, dials) = self.with(&peer.id, |peer| (peer.idle.pop(), Arc::clone(&peer.dials)));
+        // If the connection has broken since its last use, the peer may still be up.
+        if let Some((_, mut upstream)) = idle
+            && let Ok(response) = upstream.send(call.to_request(body.clone())).await
+        {
+            return Ok((upstream, response));
+        }
+        let _permit = dials.acquire().await;
+        let socket = configure_peer(raw::connect(&self.gate, peer).await?)?;
+        let mut upstream = Upstream::new(socket).await?;
+        let response = upstream.send(call.to_request(body)).await;
+        Ok((upstream, response.map_err(io::Error::other)?))
+    }
+
+    /// Keeps a connection for the next call, if its last request ends cleanly and soon.
+    pub async fn recycle(&self, peer: &NodeId, mut upstream: Upstream) {
+        if let Ok(Ok(())) = timeout(IDLE_MAX, upstream.ready()).await {
+            self.keep(peer, upstream);
+        }
+    }
+
+    /// Keeps a connection for the next call.
+    pub fn keep(&self, peer: &NodeId, upstream: Upstream) {
+        self.with(peer, |peer| peer.idle.push((Instant::now(), upstream)));
+    }
+
+    fn with<R>(&self, id: &NodeId, f: impl FnOnce(&mut Peer) -> R) -> R {
+        f(locked(&self.peers)
+            .entry(id.clone())
+            .or_insert_with(|| Peer {
+                idle: Vec::new(),
+                dials: Arc::new(Semaphore::new(DIALS_MAX)),
+            }))
+    }
+
+    /// Closes idle connections, and forgets the peers that are not in use. Never returns.
+    pub async fn expire(&self) {
+        loop {
+            sleep(IDLE_MAX).await;
+            locked(&self.peers).retain(|_, peer| {
+                peer.idle
+                    .retain(|(used_at, _)| used_at.elapsed() < IDLE_MAX);
+                !peer.idle.is_empty() || Arc::strong_count(&peer.dials) > 1
+            });
+        }
+    }
+}

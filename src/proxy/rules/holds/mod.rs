@@ -1,0 +1,327 @@
+//! Decides which node serves a key, so that no two ever do at once.
+//!
+//! The ring only places new keys. A node *holds* a key from the moment it accepts a request for it,
+//! and only that holder can *release* it: it closes the key's connections, and drops the hold after
+//! the handoff delay. Nothing is replicated. Instead, each partition's owner knows the *claims* of
+//! other nodes in it, because it has asked them.
+//!
+//! # Why a key has one holder
+//!
+//! A node takes a key only in a partition that it owns and has *cleared*, and only if nobody claims
+//! that key. It clears a partition once every member has told it which keys it holds there. An
+//! answer counts only if both nodes had the same membership, and the asker's has not changed since
+//! it asked.
+//!
+//! So a member that answers has given up the partition, and has listed all of its keys in it. To
+//! take another, it must first clear the partition again, and for that the asker must give it up
+//! in turn. This is why there is no timeout: only gossip can excuse a member from answering.
+//!
+//! # Failures
+//!
+//! The claims of a member that is declared down are void, although it may only be paused or cut
+//! off. When it returns, the membership changes for at least one side. A node whose membership
+//! changes asks every member, and makes each of them ask back. So every owner learns of every hold
+//! again, and tells all but one holder of a key to release it.
+//!
+//! Times are measured from an arbitrary common origin. `tests/simulation/holds/` runs this module
+//! with the real membership.
+
+mod claims;
+mod table;
+#[cfg(test)]
+mod tests;
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+use std::time::Duration;
+
+use ringpost_base::id::NodeId;
+use ringpost_cluster::ring::PartitionId;
+use ringpost_cluster::ring::view::{Member, MemberState, View};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use self::claims::Claims;
+pub use self::claims::{Answer, Ask, Question, Scope};
+use self::table::{State, Table};
+use super::target::{Key, Refusal, is_stopping, owner};
+
+/// How long an idle key stays held, unless the handoff delay is longer or nothing is rebalanced.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// When keys move.
+#[derive(Debug, Clone, Copy)]
+pub struct Timing {
+    /// The time between a key's last connection on one instance and its first on the next.
+    pub handoff_delay: Duration,
+    /// The longest that a key is held away from its owner, or `None` for no limit.
+    pub rebalance: Option<Duration>,
+}
+
+/// This node's relation to a partition.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Tenure {
+    /// It has not been the owner since this time.
+    Foreign { since: Duration },
+    /// It is the owner, but some member has yet to answer.
+    Asking,
+    /// It is the owner, and knows all claims.
+    Cleared,
+}
+
+/// One node's holds, and what it knows of those of others.
+///
+/// Call [`Self::tick`] several times per second. After any call, [`Self::take_released`] may have
+/// connections to close, and [`Self::take_asks`] questions to send.
+pub struct Holds {
+    view: Arc<View>,
+    /// A hash of what two nodes must agree on for an answer to count.
+    membership: u64,
+    /// Indexed by partition.
+    tenures: Vec<Tenure>,
+    table: Table,
+    claims: Claims,
+    rebalance: Option<Duration>,
+    /// When to release each key that is held away from its owner, latest first.
+    moves: Vec<(Duration, Key)>,
+    /// Randomizes the times in `moves`.
+    salt: u64,
+}
+
+impl Holds {
+    /// Creates the state of a node that has just started. `salt` should be random.
+    pub fn new(view: Arc<View>, timing: Timing, salt: u64) -> Self {
+        let idle_timeout = timing.rebalance.map(|_| IDLE_TIMEOUT);
+        let since = Duration::ZERO;
+        let mut holds = Self {
+            view: Arc::clone(&view),
+            membership: 0,
+            tenures: vec![Tenure::Foreign { since }; view.partitions.count().into()],
+            table: Table::new(timing.handoff_delay, idle_timeout),
+            claims: Claims::default(),
+            rebalance: timing.rebalance,
+            moves: Vec::new(),
+            salt,
+        };
+        holds.set_view(since, view);
+        holds
+    }
+
+    pub fn view(&self) -> &Arc<View> {
+        &self.view
+    }
+
+    /// Adopts a newer view. Views may be skipped. If the node is stopping, it releases everything.
+    pub fn set_view(&mut self, now: Duration, view: Arc<View>) {
+        let before = std::mem::replace(&mut self.view, view);
+        if is_stopping(&self.view) && !is_stopping(&before) {
+            self.release_all();
+        }
+        let membership = membership_digest(&self.view);
+        // Others have taken keys in this node's partitions, which may never have changed owners here.
+        let was_declared_down = self.view.rejoins != before.rejoins;
+        if membership == self.membership && !was_declared_down {
+            return;
+        }
+        self.membership = membership;
+        let view = &self.view;
+        for (partition, tenure) in view.partitions.all().zip(&mut self.tenures) {
+            *tenure = match (*tenure, is_owner(view, partition, &view.me)) {
+                (Tenure::Cleared, true) if !was_declared_down => Tenure::Cleared,
+                (_, true) => Tenure::Asking,
+                (Tenure::Foreign { since }, false) => Tenure::Foreign { since },
+                (_, false) => Tenure::Foreign { since: now },
+            };
+        }
+        let others = members(view).filter(|member| member.id != view.me);
+        let is_owned = |key: Key| is_owner(view, view.partitions.at(key.0), &view.me);
+        self.claims.restart(others, is_owned);
+        self.clear_if_answered();
+        self.schedule_moves();
+    }
+
+    fn clear_if_answered(&mut self) {
+        if self.claims.awaited().is_none() {
+            let asking = self.tenures.iter_mut().filter(|it| **it == Tenure::Asking);
+            asking.for_each(|tenure| *tenure = Tenure::Cleared);
+        }
+    }
+
+    /// Gives each key that is held away from its owner a moment in the second half of the rebalance
+    /// period. The moment stays the same through further changes, unless they bring the key home.
+    fn schedule_moves(&mut self) {
+        let Some(half) = self.rebalance.map(|period| period / 2) else {
+            return;
+        };
+        let schedule = |key: Key| {
+            let Tenure::Foreign { since } = self.tenure(key) else {
+                return None;
+            };
+            let [.., high, low] = xxh3_64_with_seed(&key.0.to_le_bytes(), self.salt).to_be_bytes();
+            let fraction = f64::from(u16::from_be_bytes([high, low])) / f64::from(u16::MAX);
+            Some((since + half + half.mul_f64(fraction), key))
+        };
+        self.moves = self.table.keys().filter_map(schedule).collect();
+        self.moves.sort_unstable_by_key(|&entry| Reverse(entry));
+    }
+
+    fn tenure(&self, key: Key) -> Tenure {
+        self.tenures[self.view.partitions.at(key.0).get()]
+    }
+
+    /// Releases the keys whose time to move has come, and drops the holds that have expired.
+    pub fn tick(&mut self, now: Duration) {
+        while let Some((_, key)) = self.moves.pop_if(|(due, _)| *due <= now) {
+            self.table.release(key);
+        }
+        self.table.expire(now);
+    }
+
+    /// Decides whether this node would accept a request for `key`, without creating a hold.
+    ///
+    /// `referrer` is the node that has just refused the request and named this one, if any.
+    pub fn locate(
+        &mut self,
+        now: Duration,
+        key: Key,
+        referrer: Option<&NodeId>,
+    ) -> Result<(), Refusal> {
+        self.table.expire(now);
+        match self.table.state(now, key) {
+            // The other nodes consider this hold void, and may have given the key to one of them.
+            Some(State::Open) if !self.is_member() => return Err(Refusal::NotNow),
+            Some(State::Open) => return Ok(()),
+            Some(State::Released { remaining }) => return Err(Refusal::Releasing(remaining)),
+            None => {}
+        }
+        match (self.tenure(key), self.claims.holder(key).cloned()) {
+            (Tenure::Foreign { .. }, _) => {
+                let owner = owner(&self.view, self.view.partitions.at(key.0));
+                Err(owner.map_or(Refusal::NotNow, |it| Refusal::Elsewhere(it.id.clone())))
+            }
+            // The referrer's word may be old, so only an answer of its own can end its claim.
+            (_, Some(holder)) if referrer == Some(&holder) => {
+                self.claims.doubt(&holder, key);
+                Err(Refusal::NotNow)
+            }
+            (_, Some(holder)) => Err(Refusal::Elsewhere(holder)),
+            (Tenure::Asking, None) => Err(Refusal::NotNow),
+            (Tenure::Cleared, None) => Ok(()),
+        }
+    }
+
+    /// Like [`Self::locate`], but on success, holds the key at least until [`Self::finish`].
+    pub fn accept(
+        &mut self,
+        now: Duration,
+        key: Key,
+        referrer: Option<&NodeId>,
+    ) -> Result<(), Refusal> {
+        self.locate(now, key, referrer)?;
+        self.table.open(key).then_some(()).ok_or(Refusal::Full)
+    }
+
+    /// Records that the app's side of an accepted request is over. If it never reached the app, it
+    /// leaves no trace. Returns whether that was the key's last request in progress.
+    pub fn finish(&mut self, now: Duration, key: Key, has_reached_app: bool) -> bool {
+        self.table.close(key, has_reached_app.then_some(now))
+    }
+
+    /// Releases every key that is held now.
+    pub fn release_all(&mut self) {
+        for key in self.table.keys().collect::<Vec<_>>() {
+            self.table.release(key);
+        }
+    }
+
+    /// Returns the keys that have been released with requests in progress, which must now be ended.
+    pub fn take_released(&mut self) -> Vec<Key> {
+        self.table.take_released()
+    }
+
+    /// Returns the questions that are due. Pass the outcome of each to [`Self::on_answer`].
+    pub fn take_asks(&mut self, now: Duration) -> Vec<Ask> {
+        if !self.is_member() {
+            return Vec::new();
+        }
+        self.claims.take_asks(now, &self.view.me, self.membership)
+    }
+
+    /// Answers another node's question, or returns `None` if their memberships differ.
+    pub fn answer(&mut self, now: Duration, question: &Question) -> Option<Answer> {
+        if question.membership != self.membership {
+            return None;
+        }
+        self.table.expire(now);
+        let keys: Vec<Key> = match &question.scope {
+            Scope::All { is_news } => {
+                if *is_news {
+                    self.claims.refresh(&question.from);
+                }
+                let partitions = self.view.partitions;
+                let owned = partitions.all();
+                let owned = owned.filter(|&it| is_owner(&self.view, it, &question.from));
+                let keys = owned.flat_map(|it| self.table.keys_in(partitions.arc(it)));
+                keys.collect()
+            }
+            Scope::Keys { keys, duplicates } => {
+                duplicates.iter().for_each(|&key| self.table.release(key));
+                keys.clone()
+            }
+        };
+        let mut answer = Answer::default();
+        for key in keys {
+            match self.table.state(now, key) {
+                Some(State::Open) => answer.open.push(key),
+                Some(State::Released { .. }) => answer.released.push(key),
+                None => {}
+            }
+        }
+        Some(answer)
+    }
+
+    /// Records the answer to a question, or that there was none. Returns the number of keys that
+    /// turned out to have two holders.
+    pub fn on_answer(&mut self, now: Duration, ask: &Ask, answer: Option<Answer>) -> usize {
+        let is_held = |key| self.table.state(now, key) == Some(State::Open);
+        let duplicates = self.claims.record(now, ask, answer, is_held);
+        if matches!(ask.question.scope, Scope::All { .. }) {
+            self.clear_if_answered();
+        }
+        duplicates
+    }
+
+    /// Returns a member that has not answered since the membership last changed, if there is one.
+    pub fn awaited(&self) -> Option<&NodeId> {
+        self.claims.awaited()
+    }
+
+    /// Returns the number of holds, including those that are idle or being released.
+    pub fn count(&self) -> usize {
+        self.table.len()
+    }
+
+    fn is_member(&self) -> bool {
+        self.view.me().is_some_and(is_counted)
+    }
+}
+
+fn is_owner(view: &View, partition: PartitionId, node: &NodeId) -> bool {
+    owner(view, partition).is_some_and(|owner| owner.id == *node)
+}
+
+/// Returns whether a member's holds count, so that owners wait for its answers.
+pub fn is_counted(member: &Member) -> bool {
+    member.state != MemberState::Down && member.standing.is_reached
+}
+
+fn members(view: &View) -> impl Iterator<Item = &Member> {
+    view.members.iter().filter(|member| is_counted(member))
+}
+
+/// Hashes the ring and the processes that count. Nothing else affects who may take a key.
+fn membership_digest(view: &View) -> u64 {
+    members(view).fold(view.ring.digest.0, |digest, member| {
+        let digest = xxh3_64_with_seed(member.id.as_str().as_bytes(), digest);
+        xxh3_64_with_seed(&member.generation.0.to_le_bytes(), digest)
+    })
+}

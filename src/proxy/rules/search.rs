@@ -1,0 +1,76 @@
+//! The entry node's search for the node that accepts a request.
+//!
+//! It starts at the entry node itself, and follows each refusal that names another node. For a key,
+//! that leads to the owner and on to the holder. Only the node that accepts receives the request, so
+//! its data takes one hop.
+
+use std::time::Duration;
+
+use ringpost_base::id::NodeId;
+use ringpost_base::util::backoff::Backoff;
+
+use super::target::Refusal;
+
+/// How long a request waits for an app. This outlasts the detection of a dead node (about 2 s) and
+/// of a dead app (about 6 s).
+pub const ROUTE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a request waits for a release, in addition to the handoff delay.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(15);
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(20);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
+/// The longest useful walk leads to the owner, to a former holder, and back to the owner. Beyond
+/// that, the nodes disagree about the ring.
+const REFERRALS_MAX: u8 = 3;
+
+#[derive(Debug)]
+pub struct Search {
+    /// The node to ask next.
+    pub node: NodeId,
+    /// The node that named it.
+    pub referrer: Option<NodeId>,
+    /// When to give up, measured from the start of the search.
+    pub timeout: Duration,
+    entry: NodeId,
+    handoff_delay: Duration,
+    referrals: u8,
+    backoff: Backoff,
+}
+
+impl Search {
+    pub fn new(entry: &NodeId, handoff_delay: Duration) -> Self {
+        Self {
+            node: entry.clone(),
+            referrer: None,
+            timeout: ROUTE_TIMEOUT,
+            entry: entry.clone(),
+            handoff_delay,
+            referrals: 0,
+            backoff: Backoff::spread(RETRY_DELAY_MIN, RETRY_DELAY_MIN, RETRY_DELAY_MAX),
+        }
+    }
+
+    /// Picks the next node to ask. Returns how long to wait first, unless the ring changes sooner.
+    /// `random` must be uniformly distributed.
+    pub fn advance(&mut self, refusal: &Refusal, random: u32) -> Option<Duration> {
+        let pause = match refusal {
+            Refusal::Elsewhere(node) if self.referrals < REFERRALS_MAX => {
+                self.referrals += 1;
+                self.referrer = Some(std::mem::replace(&mut self.node, node.clone()));
+                return None;
+            }
+            Refusal::Releasing(remaining) => {
+                self.timeout = RELEASE_TIMEOUT + self.handoff_delay;
+                self.backoff.reset();
+                RETRY_DELAY_MIN.max(*remaining)
+            }
+            _ => self.backoff.next(random),
+        };
+        (self.node, self.referrer, self.referrals) = (self.entry.clone(), None, 0);
+        Some(pause)
+    }
+
+    /// Shortens the pauses again, because the nodes settle soon after a change.
+    pub fn on_ring_change(&mut self) {
+        self.backoff.reset();
+    }
+}
