@@ -1,5 +1,5 @@
 # Two instances of your own server, each behind a `ringpost proxy` node. Generate the cluster secret
-# as described in ../README.md, adjust the `x-app` section and `--key`, then run:
+# as described in ../README.md, adjust the `x-app` section and the node's `command`, then run:
 #   APP_IMAGE=my-app docker compose -f deploy/proxy/compose.yaml up --build
 name: ringpost-proxy
 
@@ -18,15 +18,32 @@ x-app: &app
     HOST: 127.0.0.1
     PORT: "3000"
     ADMIN_URL: http://127.0.0.1:7201
+  # Use a command that your image has. Compose reports an unhealthy app, but does not restart it.
+  healthcheck:
+    test: [CMD, curl, --fail, --silent, --max-time, "4", "http://127.0.0.1:3000/healthz"]
+    interval: 10s
+    timeout: 5s
+    retries: 6
+    start_period: 2m
 
 x-node: &node
   image: ringpost:0.5.0
   # node1 builds the image locally. Never pull it: a registry image with this name is not ours.
   pull_policy: never
   restart: unless-stopped
-  command: [proxy, "--upstream=127.0.0.1:3000", "--key=query:user"]
-  # A node needs about 6 s to close its connections.
-  stop_grace_period: 15s
+  command:
+    - proxy
+    # Use a different name for each app and environment.
+    - --cluster=app
+    - --upstream=127.0.0.1:3000
+    - --health-path=/healthz
+    - --key=query:user
+    # The app must save and unload a key within this time of its last connection. If it cannot, set
+    # `--rebalance=never`.
+    - --handoff-delay=3s
+    - --rebalance=2m
+  # A node exits within 10 s plus the handoff delay.
+  stop_grace_period: 20s
   healthcheck:
     test: [CMD, /usr/local/bin/ringpost, health, --ready]
     interval: 2s
@@ -40,6 +57,7 @@ x-node: &node
   secrets: [cluster_secret]
 
 x-settings: &settings
+  # Only a node that finds itself in this list can start a ring.
   RINGPOST_SEEDS: pod1:7101,pod2:7101
   RINGPOST_CLUSTER_SECRET_FILE: /run/secrets/cluster_secret
   # Only the app can reach the admin port, so it needs no API key.
@@ -59,8 +77,10 @@ services:
     build:
       context: ../..
     network_mode: service:pod1
-    # Compose stops a service before those that it depends on.
-    depends_on: [app1]
+    # Compose stops a service before those that it depends on, so the app outlives the handoff.
+    depends_on:
+      app1:
+        condition: service_healthy
     environment:
       <<: *settings
       RINGPOST_ADVERTISE_PEER: pod1:7101
@@ -74,7 +94,9 @@ services:
   node2:
     <<: *node
     network_mode: service:pod2
-    depends_on: [app2]
+    depends_on:
+      app2:
+        condition: service_healthy
     environment:
       <<: *settings
       RINGPOST_ADVERTISE_PEER: pod2:7101

@@ -1,6 +1,6 @@
 # Your own server, with a `ringpost proxy` node as a sidecar. Requires Kubernetes 1.30 or later.
-# Adjust the `app` container, the node's image and `--key`. Generate the cluster secret as described
-# in ../README.md, then run:
+# Adjust the `app` container, and the node's image and `args`. Generate the cluster secret as
+# described in ../README.md, then run:
 #   kubectl create secret generic ringpost-proxy --from-file=deploy/secrets/cluster
 #   kubectl apply -f deploy/proxy/kubernetes.yaml
 ---
@@ -17,8 +17,8 @@ spec:
       port: 80
       targetPort: clients
 ---
-# The headless Service for peer discovery. It includes pods that are not ready, because a node
-# becomes ready only after it has found its peers.
+# The headless Service for peer discovery. It must include pods that are not ready: a node becomes
+# ready by joining or starting a ring, and can start one only if it finds itself among its seeds.
 apiVersion: v1
 kind: Service
 metadata:
@@ -31,6 +31,19 @@ spec:
   ports:
     - name: peers
       port: 7101
+---
+# Makes `kubectl drain` and autoscalers evict one pod at a time, so its keys have somewhere to go.
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: app
+spec:
+  maxUnavailable: 1
+  # Otherwise, pods that never become ready would block a drain.
+  unhealthyPodEvictionPolicy: AlwaysAllow
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: app
 ---
 apiVersion: apps/v1
 kind: Deployment
@@ -53,10 +66,11 @@ spec:
         app.kubernetes.io/name: app
     spec:
       enableServiceLinks: false
-      # The node gets SIGTERM after 5 s, and has closed its connections about 6 s later. The app
-      # gets SIGTERM after 15 s. Do not make the node a native sidecar (an init container with
-      # `restartPolicy: Always`), because those are stopped after the app.
-      terminationGracePeriodSeconds: 45
+      # The node gets SIGTERM after 5 s, and exits within 10 s plus the handoff delay. The app must
+      # keep running until then, so it gets SIGTERM after 20 s, and has 30 s to exit. Do not make
+      # the node a native sidecar (an init container with `restartPolicy: Always`), because those
+      # are stopped after the app.
+      terminationGracePeriodSeconds: 50
       containers:
         - name: app
           image: registry.example/app:1
@@ -74,18 +88,37 @@ spec:
           # loopback, so use a command that your image has.
           startupProbe:
             exec:
-              command: [curl, --fail, --silent, "http://127.0.0.1:3000/"]
+              command: [curl, --fail, --silent, --max-time, "4", "http://127.0.0.1:3000/healthz"]
             periodSeconds: 2
+            timeoutSeconds: 5
             failureThreshold: 60
+          # Restarts a hung app, whose keys may otherwise stay with it. Tolerate a minute of
+          # failures, because restarting an app that is merely busy loses what it has not saved.
+          livenessProbe:
+            exec:
+              command: [curl, --fail, --silent, --max-time, "4", "http://127.0.0.1:3000/healthz"]
+            periodSeconds: 10
+            timeoutSeconds: 5
+            failureThreshold: 6
           lifecycle:
             preStop:
               sleep:
-                seconds: 15
+                seconds: 20
         - name: ringpost
           image: ringpost:0.5.0
           # Behind an ingress controller, add its addresses with `--trusted-proxies`. Otherwise, all
           # clients share the limits of one address.
-          args: [proxy, "--upstream=127.0.0.1:3000", "--key=query:user"]
+          args:
+            - proxy
+            # Use a different name for each app and environment, because pod addresses are reused.
+            - --cluster=app
+            - --upstream=127.0.0.1:3000
+            - --health-path=/healthz
+            - --key=query:user
+            # The app must save and unload a key within this time of its last connection. If it
+            # cannot, set `--rebalance=never`.
+            - --handoff-delay=3s
+            - --rebalance=2m
           env:
             - name: POD_IP
               valueFrom:

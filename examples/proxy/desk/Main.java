@@ -1,3 +1,4 @@
+import jakarta.servlet.http.*;
 import java.nio.file.Path;
 
 import org.apache.catalina.servlets.DefaultServlet;
@@ -22,6 +23,11 @@ public class Main {
         context.addWelcomeFile("index.html");
         context.addMimeMapping("html", "text/html");
         Tomcat.addServlet(context, "page", new DefaultServlet()).addMapping("/");
+        Tomcat.addServlet(context, "health", new HttpServlet() {
+            protected void doGet(HttpServletRequest in, HttpServletResponse out) {
+                out.setStatus(204);
+            }
+        }).addMapping("/healthz");
 
         tomcat.start();
         tomcat.getServer().await();

@@ -7,6 +7,7 @@ import { Server } from "socket.io";
 
 const page = readFileSync(new URL("index.html", import.meta.url));
 const http = createServer((request, response) => {
+  if (request.url === "/healthz") return response.writeHead(204).end();
   response.setHeader("Content-Type", "text/html").end(page);
 });
 const io = new Server(http);

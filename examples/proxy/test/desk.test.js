@@ -1,22 +1,12 @@
 import assert from "node:assert/strict";
-import { execFileSync } from "node:child_process";
 import { test } from "node:test";
 
 import { WebSocket } from "ws";
 
-import {
-  Cluster, freePorts, platform, scratch, start, TOMCAT, until, withoutJava,
-} from "./harness.js";
+import { desk } from "./examples.js";
+import { Cluster, freePorts, platform, start, until, withoutJava } from "./harness.js";
 
-const CLASSPATH = ["classes", ...TOMCAT].join(":");
 const skip = platform.withoutCluster || withoutJava();
-
-/** Compiles one version of the desk, and returns it as an app for `Cluster`. */
-function compile(t, version) {
-  const [cwd, env] = [scratch(t, "desk"), { ...process.env, CLASSPATH }];
-  execFileSync("javac", ["-d", "classes", "Main.java", `${version}/Desk.java`], { cwd, env });
-  return { key: "query:user", command: ["java", "-XX:TieredStopAtLevel=1", "Main"], cwd, env };
-}
 
 /** A client that reconnects whenever its socket closes. */
 class User {
@@ -70,7 +60,7 @@ async function talk(users, label) {
 }
 
 test("the single-node desk delivers messages and broadcasts", { skip }, async (t) => {
-  const { command, cwd, env } = compile(t, "single");
+  const { command, cwd, env } = desk(t, "single");
   const [PORT] = await freePorts(1);
   start(t, command, { cwd, env: { ...env, PORT } });
   await talk(["alice", "bob"].map((name) => new User(t, `127.0.0.1:${PORT}`, name)), "alone");
@@ -78,7 +68,7 @@ test("the single-node desk delivers messages and broadcasts", { skip }, async (t
 
 test("a customer and two agents keep talking while the customer moves", { skip }, async (t) => {
   const names = await Cluster.findKeys(t, { n4: "Zoë +/% ", n1: "agent-a", n2: "agent-b" });
-  const cluster = await Cluster.start(t, compile(t, "clustered"));
+  const cluster = await Cluster.start(t, desk(t, "clustered"));
   const users = names.map((name) => new User(t, cluster.address, name));
   const [customer, ...agents] = users;
 
@@ -92,7 +82,7 @@ test("a customer and two agents keep talking while the customer moves", { skip }
   t.after(() => clearInterval(traffic));
 
   let connections = 0;
-  await cluster.moveThreeTimes(customer.name, async (label) => {
+  await cluster.changeThreeTimes(customer.name, async (label) => {
     await talk(users, label);
     assert.ok(customer.connections > connections, `the customer connected ${label}`);
     connections = customer.connections;

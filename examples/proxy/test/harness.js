@@ -32,6 +32,10 @@ export function withoutJava() {
   return platform.skip(!found && "install a JDK, libtomcat10-java and libtomcat10-embed-java");
 }
 
+export function withoutCurl() {
+  return platform.skip(!succeeds("curl", "--version") && "install curl");
+}
+
 export function withoutPython(module) {
   const found = succeeds(PYTHON, "-c", `import ${module}`);
   return platform.skip(!found && `no Python with ${module}: set RINGPOST_PYTHON`);
@@ -56,7 +60,7 @@ export function start(t, [program, ...args], { cwd = ROOT, env } = {}) {
     await stop("SIGKILL");
     if (t.passed === false && output) t.diagnostic(`${program} ${args.join(" ")}\n${output.slice(-3000)}`);
   });
-  return { stop };
+  return { stop, signal: (name) => child.kill(name) };
 }
 
 /** Returns a function that opens a URL in Chromium, with cookies and connections of its own. */
@@ -72,19 +76,20 @@ export async function browser(t) {
   };
 }
 
-/** Waits until the nodes with these admin ports are ready, and are exactly each other's ring. */
+/** Waits until the nodes with these admin ports are healthy, and exactly each other's ring. */
 export function agreement(adminPorts) {
   const agrees = async (port) => {
     const get = (path) => fetch(`http://127.0.0.1:${port}${path}`);
     const { members } = await (await get("/v1/cluster")).json();
-    const inRing = members.filter((member) => member.in_ring);
+    // While no app is healthy, all nodes are in the ring.
+    const inRing = members.filter((member) => member.in_ring && member.app === "passing");
     return inRing.length === adminPorts.length && (await get("/readyz")).ok;
   };
   const allAgree = async () => (await Promise.all(adminPorts.map(agrees))).every(Boolean);
   return until("the nodes agree on the ring", () => allAgree().catch(() => false), START_MS);
 }
 
-/** Returns the ID of the node that owns `key`, according to the node with this admin port. */
+/** Returns the ID of the node that serves `key`, according to the node with this admin port. */
 async function locate(adminPort, key) {
   const url = `http://127.0.0.1:${adminPort}/locate?user=${encodeURIComponent(key)}`;
   return (await (await fetch(url)).json()).node;
@@ -101,28 +106,31 @@ export function keyOf(adminPort, id, prefix) {
 export class Cluster {
   /** The load balancer's HOST:PORT. */
   address;
+  /** The running nodes, each with an `id` and a client `port`. */
+  nodes = [];
   #t;
   #app;
-  #nodes = [];
+  /** The peer addresses of the first nodes. */
+  #seeds;
   #started = 0;
 
   /**
-   * `app` has the `key` to route by, a `command`, and optionally its `cwd` and `env`. The command
-   * must listen on PORT. It finds its node at ADMIN_URL.
+   * `app` has the values of `--key` and `--rebalance`, a `command`, and optionally its `cwd` and
+   * `env`. The command must listen on PORT and serve /healthz. It finds its node at ADMIN_URL.
    */
   static async start(t, app, size = 3) {
     const cluster = new Cluster();
     cluster.#t = t;
     cluster.#app = app;
     await cluster.#balance();
-    await cluster.#add(size);
+    await cluster.add(size);
     return cluster;
   }
 
   async #balance() {
     let turn = 0;
     const balancer = createServer({ noDelay: true }, (client) => {
-      const { port } = this.#nodes[turn++ % this.#nodes.length];
+      const { port } = this.nodes[turn++ % this.nodes.length];
       pipeline(client, connect({ host: "127.0.0.1", port, noDelay: true }), client, () => {});
     });
     await once(balancer.listen(0, "127.0.0.1"), "listening");
@@ -130,42 +138,50 @@ export class Cluster {
     this.address = `127.0.0.1:${balancer.address().port}`;
   }
 
-  async #add(count) {
+  /** Starts more nodes with their apps, and waits until they are in the ring. */
+  async add(count) {
     const ports = await freePorts(4 * count);
-    const nodes = [...this.#nodes];
-    while (ports.length > 0) {
-      const [appPort, port, peer, admin] = ports.splice(0, 4);
+    const { key, rebalance, command, cwd, env } = this.#app;
+    const local = (port) => `127.0.0.1:${port}`;
+    this.#seeds ??= ports.slice(0, count).map(local);
+    const nodes = [...this.nodes];
+    for (const peer of ports.splice(0, count)) {
+      const [appPort, port, admin] = ports.splice(0, 3);
       const id = `n${++this.#started}`;
-      const env = { ...this.#app.env, PORT: appPort, ADMIN_URL: `http://127.0.0.1:${admin}` };
-      const app = start(this.#t, this.#app.command, { cwd: this.#app.cwd, env });
-      const addresses = {
-        upstream: appPort,
-        listen: port,
-        "peer-listen": peer,
-        "admin-listen": admin,
-        seeds: nodes[0]?.peer ?? peer,
-      };
-      const flags = Object.entries(addresses).map(([name, port]) => `--${name}=127.0.0.1:${port}`);
-      const command = [platform.binary, "proxy", `--id=${id}`, `--key=${this.#app.key}`, ...flags];
-      nodes.push({ id, port, peer, admin, app, proxy: start(this.#t, command) });
+      const variables = { ...env, PORT: appPort, ADMIN_URL: `http://${local(admin)}` };
+      const app = start(this.#t, command, { cwd, env: variables });
+      const flags = Object.entries({
+        id,
+        key,
+        rebalance,
+        seeds: this.#seeds,
+        upstream: local(appPort),
+        "health-path": "/healthz",
+        listen: local(port),
+        "peer-listen": local(peer),
+        "admin-listen": local(admin),
+      }).map(([name, value]) => `--${name}=${value}`);
+      const proxy = start(this.#t, [platform.binary, "proxy", ...flags]);
+      nodes.push({ id, port, admin, app, proxy });
     }
     await agreement(nodes.map((node) => node.admin));
-    this.#nodes = nodes;
+    this.nodes = nodes;
   }
 
   /** Signals a node, and kills its app once the node has exited. Returns the node's exit code. */
   async #stop(node, signal) {
-    this.#nodes = this.#nodes.filter((other) => other !== node);
+    this.nodes = this.nodes.filter((other) => other !== node);
     const [code] = await node.proxy.stop(signal);
     await node.app.stop("SIGKILL");
     return code;
   }
 
-  async #ownerOf(key) {
-    await agreement(this.#nodes.map((node) => node.admin));
-    const ids = new Set(await Promise.all(this.#nodes.map((node) => locate(node.admin, key))));
-    assert.equal(ids.size, 1, `${key} has one owner`);
-    return this.#nodes.find((node) => ids.has(node.id));
+  /** Waits until all nodes route `key` to one running node other than `former`, and returns it. */
+  holderOf(key, former) {
+    return until(`the nodes agree on where ${key} is`, async () => {
+      const ids = await Promise.all(this.nodes.map((node) => locate(node.admin, key)));
+      return this.nodes.find((node) => node !== former && ids.every((id) => id === node.id));
+    });
   }
 
   /**
@@ -173,35 +189,38 @@ export class Cluster {
    * The ring depends only on the IDs, so a throwaway cluster can tell.
    */
   static async findKeys(t, prefixesById) {
-    const script = "http.createServer().listen(process.env.PORT, '127.0.0.1')";
-    const app = { key: "path:1", command: [process.execPath, "-e", script] };
+    const script = "http.createServer((_, out) => out.end()).listen(process.env.PORT, '127.0.0.1')";
+    const app = { key: "path:1", rebalance: "never", command: [process.execPath, "-e", script] };
     const cluster = await Cluster.start(t, app, 4);
-    const find = ([id, prefix]) => keyOf(cluster.#nodes[0].admin, id, prefix);
+    const find = ([id, prefix]) => keyOf(cluster.nodes[0].admin, id, prefix);
     const keys = await Promise.all(Object.entries(prefixesById).map(find));
-    await Promise.all(cluster.#nodes.map((node) => cluster.#stop(node, "SIGKILL")));
+    await Promise.all(cluster.nodes.map((node) => cluster.#stop(node, "SIGKILL")));
     return keys;
   }
 
   /**
-   * Moves `key`, which must be one of n4's, three times: adds n4, stops it with SIGTERM, and kills
-   * the next owner. Calls `check` with a unique label before the first move and after each.
+   * Adds n4, which must own `key`, then stops the key's holder with SIGTERM, and kills the next.
+   * Each change moves the key, except the first with `--rebalance never`. Calls `check` with a
+   * unique label before the first change and after each.
    */
-  async moveThreeTimes(key, check) {
-    const moves = {
-      "a node joined": () => this.#add(1),
-      "the owner stopped": async (owner) => assert.equal(await this.#stop(owner, "SIGTERM"), 0),
-      "the owner crashed": (owner) => this.#stop(owner, "SIGKILL"),
+  async changeThreeTimes(key, check) {
+    const changes = {
+      "a node joined": () => this.add(1),
+      "the holder stopped": async (holder) => assert.equal(await this.#stop(holder, "SIGTERM"), 0),
+      "the holder crashed": (holder) => this.#stop(holder, "SIGKILL"),
     };
     await check("at the start");
-    for (const [label, move] of Object.entries(moves)) {
-      const owner = await this.#ownerOf(key);
+    for (const [label, change] of Object.entries(changes)) {
+      const holder = await this.holderOf(key);
       const startedAt = performance.now();
-      await move(owner);
-      const next = await this.#ownerOf(key);
-      assert.notEqual(next.id, owner.id, `${key} moved after ${label}`);
+      await change(holder);
+      await agreement(this.nodes.map((node) => node.admin));
+      const stays = this.#app.rebalance === "never" && this.nodes.includes(holder);
+      const next = await this.holderOf(key, stays ? undefined : holder);
+      if (stays) assert.equal(next.id, holder.id, `${key} stays after ${label}`);
       await check(`after ${label}`);
       const seconds = ((performance.now() - startedAt) / 1000).toFixed(1);
-      this.#t.diagnostic(`${label}: ${owner.id} to ${next.id}, checked after ${seconds} s`);
+      this.#t.diagnostic(`${label}: ${holder.id} to ${next.id}, checked after ${seconds} s`);
     }
   }
 }

@@ -1,14 +1,14 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
+import { socketIo } from "./examples.js";
 import { browser, Cluster, platform, until } from "./harness.js";
 
-const server = { key: "query:room", command: [process.execPath, "socket.io/server.js"] };
 const skip = platform.withoutBrowser;
 
 test("a room stays together over polling and WebSockets while it moves", { skip }, async (t) => {
   const [room] = await Cluster.findKeys(t, { n4: "lobby" });
-  const cluster = await Cluster.start(t, server);
+  const cluster = await Cluster.start(t, socketIo);
   const open = await browser(t);
   const join = async (name, transport) => {
     const option = transport === "polling" ? "&polling" : "";
@@ -26,7 +26,7 @@ test("a room stays together over polling and WebSockets while it moves", { skip 
     await page.evaluate((name) => setInterval(() => socket.emit("chat", name), 200), name);
   }
 
-  await cluster.moveThreeTimes(room, async (label) => {
+  await cluster.changeThreeTimes(room, async (label) => {
     for (const member of members) {
       const { name, transport, page } = member;
       const newSession = () => page.evaluate((old) => socket.id !== old && socket.id, member.id);

@@ -4,13 +4,9 @@ import { setTimeout } from "node:timers/promises";
 
 import * as esbuild from "esbuild";
 
+import { yjs } from "./examples.js";
 import { browser, Cluster, platform, ROOT, until } from "./harness.js";
 
-const server = {
-  key: "path:1",
-  command: [process.execPath, "node_modules/.bin/y-websocket"],
-  env: { HOST: "127.0.0.1" },
-};
 const skip = platform.withoutBrowser;
 
 /** Serves the editor as `npm run editor` does, and returns its URL. */
@@ -24,7 +20,7 @@ async function serveEditor(t) {
 
 test("two editors keep all edits and stay together as a document moves", { skip }, async (t) => {
   const [doc] = await Cluster.findKeys(t, { n4: "notes" });
-  const cluster = await Cluster.start(t, server);
+  const cluster = await Cluster.start(t, yjs);
   const open = await browser(t);
   const url = `${await serveEditor(t)}/?server=ws://${cluster.address}&doc=${doc}`;
   const editors = [await open(url), await open(url)];
@@ -48,7 +44,7 @@ test("two editors keep all edits and stay together as a document moves", { skip 
     const hasAll = (lines) => expected.every((line) => lines.has(line));
     await until(`every edit arrives ${label}`, async () => hasAll(new Set(await linesOf(page))));
   };
-  await cluster.moveThreeTimes(doc, async (label) => {
+  await cluster.changeThreeTimes(doc, async (label) => {
     for (const page of editors) await type(page);
     for (const page of editors) {
       await hasEveryEdit(page, label);

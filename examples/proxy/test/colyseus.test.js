@@ -1,0 +1,78 @@
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { isDeepStrictEqual } from "node:util";
+
+import { Client } from "@colyseus/sdk";
+
+import { colyseus } from "./examples.js";
+import { Cluster, platform, until } from "./harness.js";
+
+/** A fourth node owns none of this many IDs in about one run of 1,000. */
+const GAMES = 24;
+const skip = platform.withoutCluster;
+
+/** A game, with its players and the scores that they should see. */
+class Game {
+  players = [];
+  disconnects = [];
+  #scores = {};
+
+  static async create(t, node) {
+    const { data } = await clientOf(node).http.post("/games");
+    const game = Object.assign(new Game(), { id: data.roomId, host: node });
+    t.after(() => game.players.forEach((player) => player.connection.close()));
+    return game;
+  }
+
+  async join(node) {
+    const player = await clientOf(node).joinById(this.id);
+    player.reconnection.enabled = false;
+    player.onDrop((code) => this.disconnects.push(code));
+    player.onLeave((code) => this.disconnects.push(code));
+    this.players.push(player);
+    this.#scores[player.sessionId] = 0;
+  }
+
+  /** Lets every player score, and waits until each of them sees all points so far. */
+  async playRound() {
+    for (const player of this.players) {
+      player.send("click");
+      this.#scores[player.sessionId]++;
+    }
+    const isCurrent = ({ state }) => isDeepStrictEqual(state?.scores?.toJSON(), this.#scores);
+    await until(`everyone in ${this.id} sees the scores`, () => this.players.every(isCurrent));
+  }
+}
+
+const clientOf = (node) => new Client(`http://127.0.0.1:${node.port}`);
+
+test("games survive a new node, which hosts new games", { skip }, async (t) => {
+  const cluster = await Cluster.start(t, colyseus);
+  const nodeAt = (index) => cluster.nodes[index % cluster.nodes.length];
+  const createGames = () =>
+    Promise.all(Array.from({ length: GAMES }, (_, index) => Game.create(t, nodeAt(index))));
+  const playRound = (games) => Promise.all(games.map((game) => game.playRound()));
+
+  const running = await createGames();
+  for (const [index, game] of running.entries()) {
+    await Promise.all([game.join(nodeAt(index)), game.join(nodeAt(index + 1))]);
+  }
+  await playRound(running);
+  // Nobody has joined these yet, so only the server's own request keeps their IDs in place.
+  const empty = await createGames();
+
+  let hasJoined = false;
+  const play = async () => {
+    while (!hasJoined) await playRound(running);
+  };
+  await Promise.all([play(), cluster.add(1).finally(() => (hasJoined = true))]);
+
+  const games = [...empty, ...running, ...(await createGames())];
+  for (const game of games) await Promise.all(cluster.nodes.map((node) => game.join(node)));
+  await playRound(games);
+  for (const game of games) {
+    assert.equal(await cluster.holderOf(game.id), game.host, `${game.id} is where it was created`);
+    assert.deepEqual(game.disconnects, []);
+  }
+  assert.ok(games.some((game) => game.host.id === "n4"));
+});
