@@ -7,7 +7,7 @@ use ringpost_testkit::process::first_line;
 use ringpost_testkit::{KillOnDrop, TIMEOUT, http, scaled, wait_until};
 use serde_json::{Value, json};
 
-use crate::proxies::{API_KEY, Proxies, owner};
+use crate::proxies::{API_KEY, Proxies, holder};
 
 #[test]
 fn a_full_api_key_reaches_the_app_of_a_key_or_all_apps() {
@@ -42,7 +42,7 @@ fn a_full_api_key_reaches_the_app_of_a_key_or_all_apps() {
             API_KEY,
             forged,
         );
-        assert_eq!(response.text(), owner(proxies.node(0), &key));
+        assert_eq!(response.text(), holder(proxies.node(0), &key));
     }
     let hop_by_hop = ("Connection", "Ringpost-From");
     let all = || call("PUT", "/v1/all/a%2Fb/c?room=1", API_KEY, hop_by_hop);
@@ -123,8 +123,17 @@ fn settings_are_checked_and_the_id_defaults_to_the_peer_address() {
         "--key=body:room",
         "--peer-listen=192.0.2.1:1",
         "--admin-listen=0.0.0.0:0",
+        "--handoff-delay=never",
+        "--handoff-delay=-1s",
+        "--handoff-delay=25h",
+        "--rebalance=",
+        "--rebalance=always",
+        "--rebalance=25h",
     ] {
         assert!(!check(flag).1, "{flag}");
+    }
+    for flag in ["--handoff-delay=0s", "--rebalance=never", "--rebalance=24h"] {
+        assert!(check(flag).1, "{flag}");
     }
     assert!(!run(&[proxy[0], proxy[1], "--check"]).1 && !run(&[proxy[0], proxy[2], "--check"]).1);
 
@@ -141,4 +150,24 @@ fn settings_are_checked_and_the_id_defaults_to_the_peer_address() {
         ready["id"],
         ready["peer"].as_str().unwrap().replace(':', "-")
     );
+}
+
+#[test]
+fn a_loopback_peer_address_with_a_remote_seed_is_a_configuration_error() {
+    let check = |flags: &[&str]| {
+        let mut command = Command::new(binary());
+        command.env_clear().args(["proxy", "--check"]).args(flags);
+        command.args(["--upstream=127.0.0.1:1", "--key=path:1", "--insecure-peers"]);
+        let output = command.output().unwrap();
+        let error = String::from_utf8_lossy(&output.stderr).into_owned();
+        output.status.success().then_some(()).ok_or(error)
+    };
+    let remote = "--seeds=127.0.0.1:2,192.0.2.1:2";
+    for flag in ["--peer-listen", "--advertise-peer"] {
+        let error = check(&[remote, &format!("{flag}=127.0.0.1:2")]).unwrap_err();
+        let is_clear = [flag, "192.0.2.1:2", "loopback"].map(|word| error.contains(word));
+        assert_eq!(is_clear, [true; 3], "{error}");
+    }
+    assert_eq!(check(&[remote, "--advertise-peer=192.0.2.2:2"]), Ok(()));
+    assert_eq!(check(&["--seeds=127.0.0.2:2,localhost:2"]), Ok(()));
 }

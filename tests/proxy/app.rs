@@ -1,7 +1,8 @@
 //! The app behind a node.
 //!
 //! It responds with its name, echoes WebSocket frames, and records requests and Close codes. A test
-//! handles requests for `/manual` itself, through [`App::accept`].
+//! handles requests for `/manual` itself, through [`App::accept`]. A WebSocket at `/rooms`
+//! joins one of the [`Rooms`], and each message updates it before the echo acknowledges that.
 
 use std::io::{self, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -13,6 +14,7 @@ use ringpost_testkit::raw_ws::{CLOSE, ClientFrame};
 use ringpost_testkit::wait::retry;
 use ringpost_testkit::{TIMEOUT, scaled, wait_until};
 
+use crate::rooms::Rooms;
 use crate::wire::{Message, SWITCH, Wire, close_code};
 
 /// Survives a restart of the app.
@@ -24,20 +26,25 @@ pub struct State {
     /// Makes `/health` respond with 500.
     pub is_failing: bool,
     is_stopped: bool,
+    rooms: Rooms,
     manual: Vec<(Message, Wire)>,
     connections: Vec<Weak<TcpStream>>,
 }
 
 pub struct App {
     pub address: SocketAddr,
-    name: String,
+    pub name: String,
     state: Arc<Mutex<State>>,
     acceptor: Option<JoinHandle<()>>,
 }
 
 impl App {
-    pub fn started(name: &str, address: SocketAddr) -> Self {
-        let (name, state) = (name.to_owned(), Arc::default());
+    pub fn started(name: &str, address: SocketAddr, rooms: Rooms) -> Self {
+        let state = State {
+            rooms,
+            ..State::default()
+        };
+        let (name, state) = (name.to_owned(), Arc::new(Mutex::new(state)));
         let mut app = Self {
             address,
             name,
@@ -68,8 +75,8 @@ impl App {
         }));
     }
 
-    /// Closes the port and all connections, like a crash.
-    pub fn stop(&mut self) {
+    /// Closes the port, but keeps its connections.
+    pub fn refuse(&mut self) {
         let Some(acceptor) = self.acceptor.take() else {
             return;
         };
@@ -77,6 +84,11 @@ impl App {
         // Wakes the acceptor.
         let _ = TcpStream::connect(self.address);
         let _ = acceptor.join();
+    }
+
+    /// Closes the port and all connections, like a crash.
+    pub fn stop(&mut self) {
+        self.refuse();
         for stream in self.state().connections.iter().filter_map(Weak::upgrade) {
             let _ = stream.shutdown(Shutdown::Both);
         }
@@ -129,6 +141,8 @@ fn serve(name: &str, state: &Mutex<State>, mut stream: &TcpStream) -> io::Result
         let head = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n", name.len());
         return stream.write_all(format!("{head}\r\n{name}").as_bytes());
     }
+    let room = request.target().strip_prefix("/rooms?room=");
+    let seat = room.map(|room| lock(state).rooms.join(room, name));
     stream.write_all(format!("{SWITCH}App: {name}\r\n\r\n").as_bytes())?;
     stream.set_read_timeout(None)?;
     loop {
@@ -137,6 +151,9 @@ fn serve(name: &str, state: &Mutex<State>, mut stream: &TcpStream) -> io::Result
         if opcode == CLOSE {
             lock(state).close_codes.extend(close_code(&payload));
             return stream.write_all(&echo);
+        }
+        if let Some(seat) = &seat {
+            seat.update(String::from_utf8_lossy(&payload).into_owned());
         }
         stream.write_all(&echo)?;
     }

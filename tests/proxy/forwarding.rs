@@ -9,7 +9,7 @@ use ringpost_testkit::raw_ws::{ClientFrame, LengthForm};
 use ringpost_testkit::{Signal, TIMEOUT, scaled, wait_until};
 use tokio::net::TcpSocket;
 
-use crate::proxies::{Proxies, assert_echoes, owner};
+use crate::proxies::{Proxies, assert_echoes, holder};
 use crate::wire::{CHUNKED, SWITCH, UPGRADE, Wire};
 
 const ENDLESS: &str = "Content-Length: 1000000000\r\n";
@@ -21,7 +21,7 @@ fn each_request_on_a_connection_is_routed_by_its_first_key() {
     let mut client = proxies.connect(0);
     let mut app_of = |target: &str, headers: &str| client.get(target, headers).body;
     for n in 0..12 {
-        let expected = owner(proxies.node(1), &format!("a%20b%2B%2F%C3%A9{n}"));
+        let expected = holder(proxies.node(1), &format!("a%20b%2B%2F%C3%A9{n}"));
         let escaped = format!("%61%20b+%2f%c3%a9{n}");
         let apps = [
             app_of(&format!("/?aroom=1&room=a+b%2B/%C3%A9{n}"), ""),

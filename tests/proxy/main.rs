@@ -8,7 +8,11 @@ mod faults;
 #[path = "../nodes/cluster/peer_trust/files.rs"]
 mod files;
 mod forwarding;
+mod handoff;
+mod joining;
 mod lifecycle;
 mod proxies;
+mod rooms;
 mod security;
+mod traffic;
 mod wire;

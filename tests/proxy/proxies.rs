@@ -1,19 +1,27 @@
 //! A cluster of proxy nodes and their apps. An app is named after its node.
 
+use std::time::{Duration, Instant};
+
 use ringpost_testkit::cluster::free_addresses;
 use ringpost_testkit::raw_ws::{ClientFrame, RawWs};
 use ringpost_testkit::{Cluster, Node, TIMEOUT, View, http, scaled, wait_until};
 
 use crate::app::App;
 use crate::files::write;
-use crate::wire::{Message, SWITCH, UPGRADE, Wire};
+use crate::rooms::Rooms;
+use crate::wire::{CHUNKED, EVENT_STREAM, EVENTS, Message, SWITCH, UPGRADE, Wire};
 
 /// The full key, for nodes that require one.
 pub const API_KEY: &str = "full-0123456789abcdef";
+pub const SECOND: Duration = Duration::from_secs(1);
+/// The handoff delay of tests that measure it, and the flag that sets it.
+pub const DELAY: Duration = SECOND;
+pub const DELAY_FLAG: &str = "--handoff-delay=1s";
 
 pub struct Proxies {
     pub cluster: Cluster,
     pub apps: Vec<App>,
+    pub rooms: Rooms,
 }
 
 impl Proxies {
@@ -22,15 +30,20 @@ impl Proxies {
         let mut cluster = Cluster::reserve(count)
             .with(&["--key=query:room"])
             .with(args);
+        let rooms = Rooms::default();
         let apps = cluster.nodes.iter_mut().map(|node| {
-            let app = App::started(&node.id, free_addresses(cluster.ip)[0]);
+            let app = App::started(&node.id, free_addresses(cluster.ip)[0], rooms.clone());
             node.args.push(format!("--upstream={}", app.address));
             // Keys must not move just because the machine is busy.
             node.env = vec![("RINGPOST_SUSPICION_TIMEOUT", "20s".to_owned())];
             app
         });
         let apps = apps.collect();
-        Self { cluster, apps }
+        Self {
+            cluster,
+            apps,
+            rooms,
+        }
     }
 
     #[track_caller]
@@ -68,11 +81,11 @@ impl Proxies {
         });
     }
 
-    /// Returns the keys that a node owns, according to the last running node.
+    /// Returns the keys that a node holds or would take, according to the last running node.
     pub fn keys_of(&self, index: usize) -> impl Iterator<Item = String> {
         let asked = self.cluster.running().last().expect("a node is running");
         let keys = (0..1000).map(|number| format!("key{number}"));
-        keys.filter(move |key| owner(asked, key) == self.node(index).id)
+        keys.filter(move |key| holder(asked, key) == self.node(index).id)
     }
 
     pub fn key_of(&self, index: usize) -> String {
@@ -113,6 +126,43 @@ impl Proxies {
         (client, app)
     }
 
+    /// Like [`Self::manual`], but starts an event stream, and passes one event through it.
+    #[track_caller]
+    pub fn event_stream(&self, route: Route) -> (Wire, Wire) {
+        let (mut client, mut app) = self.manual(route, "GET", EVENTS);
+        app.send(format!("{EVENT_STREAM}{CHUNKED}\r\n8\r\ndata:a\n\n\r\n"));
+        assert_eq!(client.head().expect("a response").status(), 200);
+        let event = client.chunk().expect("an event");
+        assert_eq!(event.as_deref(), Some("data:a\n\n"));
+        (client, app)
+    }
+
+    /// Sends a request with a key, without waiting for the response.
+    #[track_caller]
+    pub fn request(&self, entry: usize, key: &str) -> Wire {
+        let mut client = self.connect(entry);
+        client.request(&format!("GET /?room={key}"), "");
+        client
+    }
+
+    /// Returns when an app first saw a key.
+    pub fn first_request(&self, app: usize, key: &str) -> Option<Instant> {
+        let (state, query) = (self.apps[app].state(), format!("?room={key}"));
+        let mut requests = state.requests.iter();
+        let first = requests.find(|request| request.target().ends_with(&query));
+        first.map(|request| request.received)
+    }
+
+    /// Asserts that an app first saw a key [`DELAY`] after the previous app was `done` with it. The
+    /// tolerance is well below the 5 s for which a node waits for a connection to close.
+    #[track_caller]
+    pub fn assert_handed_off(&self, app: usize, key: &str, done: Instant) {
+        let first = self.first_request(app, key).expect("the key has moved");
+        let pause = first.saturating_duration_since(done);
+        let expected = DELAY..DELAY + scaled(2 * SECOND);
+        assert!(expected.contains(&pause), "{key} paused for {pause:?}");
+    }
+
     /// Returns the requests that any app has seen.
     pub fn requests(&self) -> Vec<Message> {
         let requests = self.apps.iter().map(|app| app.state().requests.clone());
@@ -120,7 +170,7 @@ impl Proxies {
     }
 }
 
-/// The node that a client connects to, its key, and the key's owner.
+/// The node that a client connects to, its key, and the key's holder.
 pub type Route<'a> = (usize, &'a str, usize);
 
 #[track_caller]
@@ -140,12 +190,27 @@ pub fn ring(node: &Node) -> Vec<String> {
     ids
 }
 
-/// Returns the ID of a URL-encoded key's owner according to a node, or `""` if there is none.
-pub fn owner(node: &Node, key: &str) -> String {
+/// Returns the ID of a node that a URL-encoded key leads to, or `""` if there is none.
+pub fn holder(node: &Node, key: &str) -> String {
     let response = get_admin(node, &format!("/locate?user={key}"));
     let located = (response.status == 200).then(|| response.json());
     let id = located.as_ref().and_then(|json| json["node"].as_str());
     id.unwrap_or_default().to_owned()
+}
+
+/// Returns how many keys a node holds.
+pub fn holds(node: &Node) -> u64 {
+    let view = get_admin(node, "/v1/cluster").json();
+    view["holds"].as_u64().expect("a number")
+}
+
+/// Asserts that a timer, started at or after `start`, has just expired. A health check can make it
+/// up to a second early.
+#[track_caller]
+pub fn assert_took(start: Instant, seconds: u32) {
+    let (elapsed, expected) = (start.elapsed(), seconds * SECOND);
+    let is_on_time = elapsed + SECOND >= expected && elapsed < expected + scaled(4 * SECOND);
+    assert!(is_on_time, "took {elapsed:?} instead of {expected:?}");
 }
 
 #[track_caller]

@@ -2,6 +2,7 @@
 
 use std::io::{self, BufRead as _, BufReader, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
+use std::time::Instant;
 
 use ringpost_testkit::raw_ws::CLOSE;
 use ringpost_testkit::{TIMEOUT, scaled};
@@ -13,15 +14,21 @@ pub const UPGRADE: &str = "Connection: Upgrade\r\nUpgrade: websocket\r\n\
 pub const SWITCH: &str = "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\n\
     Upgrade: websocket\r\nSec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n";
 pub const CHUNKED: &str = "Transfer-Encoding: chunked\r\n";
+/// The request header of an event stream.
+pub const EVENTS: &str = "Accept: text/event-stream\r\n";
+/// The start of the response to [`EVENTS`].
+pub const EVENT_STREAM: &str = "HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n";
 
 /// A request or a response.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone)]
 pub struct Message {
     /// The request line or the status line.
     pub line: String,
     /// Headers and trailers, with lowercase names.
     pub headers: Vec<(String, String)>,
     pub body: String,
+    /// When the head was read.
+    pub received: Instant,
 }
 
 impl Message {
@@ -92,6 +99,7 @@ impl<S: Read + Write> Wire<S> {
             line,
             headers,
             body,
+            received: Instant::now(),
         })
     }
 
@@ -133,6 +141,16 @@ impl<S: Read + Write> Wire<S> {
     pub fn expect_close(&mut self, is_masked: bool, code: u16) {
         let (opcode, payload) = self.frame(is_masked).expect("a Close frame");
         assert_eq!((opcode, close_code(&payload)), (CLOSE, Some(code)));
+    }
+
+    /// Expects a complete response after which a browser's `EventSource` reconnects.
+    #[track_caller]
+    pub fn expect_empty_event_stream(&mut self) {
+        let response = self.response();
+        let head = (response.status(), response.header("content-type"));
+        assert_eq!(head, (200, "text/event-stream".into()), "{response:?}");
+        let is_comment = |line: &str| line.is_empty() || line.starts_with(':');
+        assert!(response.body.lines().all(is_comment), "{response:?}");
     }
 
     #[track_caller]

@@ -1,0 +1,216 @@
+//! When a node starts to serve, and what it reports until then.
+
+use std::net::TcpListener;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use ringpost_testkit::node::run;
+use ringpost_testkit::wait::retry;
+use ringpost_testkit::{Node, Signal, TIMEOUT, holds_for, scaled, wait_until};
+
+use crate::files::{secret, set_secrets};
+use crate::proxies::{Proxies, assert_took, holds, ring};
+use crate::wire::EVENTS;
+
+/// Outlasts the 10 s after which a node may start a ring.
+const PATIENCE: Duration = Duration::from_secs(12);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+type Case = fn(Proxies);
+
+/// Each case has a cluster of its own. They run together, because they all wait for 10 s.
+#[test]
+fn a_node_serves_only_once_it_cannot_split_a_ring() {
+    let cases: [(usize, Case); 7] = [
+        (1, a_node_that_is_no_seed_never_starts_a_ring),
+        (2, a_seed_waits_ten_seconds_if_it_is_alone),
+        (1, a_node_without_seeds_is_ready_and_waits_for_its_app),
+        (4, rejected_seeds_form_no_second_ring),
+        (4, the_two_modes_reject_each_other),
+        (2, an_unreachable_node_stays_out_of_the_ring),
+        (3, a_node_that_has_left_is_called_again_only_if_it_is_a_seed),
+    ];
+    thread::scope(|scope| {
+        for (count, case) in cases {
+            let proxies = Proxies::reserve(count, &[]);
+            scope.spawn(move || case(proxies));
+        }
+    });
+}
+
+/// Starts a node with these nodes as its seeds. Returns a time just before it started.
+fn start(proxies: &mut Proxies, index: usize, seeds: &[usize]) -> Instant {
+    let seeds = seeds
+        .iter()
+        .map(|&seed| proxies.node(seed).peer.to_string());
+    proxies.cluster.nodes[index].seeds = seeds.collect::<Vec<_>>().join(",");
+    let starting = Instant::now();
+    proxies.cluster.nodes[index].start();
+    starting
+}
+
+/// Waits until both `/readyz` and `ringpost status` give a reason that contains `words`.
+#[track_caller]
+fn wait_for_reason(node: &Node, words: &str) {
+    retry(POLL_INTERVAL, scaled(TIMEOUT), || {
+        let reason = node.check_ready().expect_err("the node is not ready");
+        if !reason.contains(words) {
+            return Err(reason);
+        }
+        let status = status(node);
+        status.contains(words).then_some(()).ok_or(status)
+    });
+}
+
+fn status(node: &Node) -> String {
+    run(&["status", &format!("--node=http://{}", node.admin)]).0
+}
+
+/// Returns whether a node is unready, outside its own ring, and without holds.
+fn is_idle(node: &Node) -> bool {
+    !node.is_ready() && !ring(node).contains(&node.id) && holds(node) == 0
+}
+
+fn a_node_that_is_no_seed_never_starts_a_ring(mut proxies: Proxies) {
+    let silent = TcpListener::bind((proxies.cluster.ip, 0)).expect("a free port");
+    let node = &mut proxies.cluster.nodes[0];
+    node.seeds = silent.local_addr().expect("it is bound").to_string();
+    node.start();
+    let (node, mut client) = (proxies.node(0), proxies.request(0, "a"));
+    wait_for_reason(node, "looking for its seeds");
+    holds_for(PATIENCE, "the node does not serve", || is_idle(node));
+    wait_for_reason(node, "not one of its own --seeds");
+    assert_eq!(client.response().status(), 503);
+    assert_eq!(node.get_admin("/v1/all/").status, 503);
+    assert!(proxies.requests().is_empty());
+}
+
+/// n1 is the sole seed of its cluster, and the other seed of n2 is silent.
+fn a_seed_waits_ten_seconds_if_it_is_alone(mut proxies: Proxies) {
+    let absent = proxies.cluster.add();
+    let starts = [
+        start(&mut proxies, 0, &[0]),
+        start(&mut proxies, 1, &[1, absent]),
+    ];
+    thread::scope(|scope| {
+        for (node, start) in proxies.cluster.running().zip(starts) {
+            scope.spawn(move || {
+                wait_for_reason(node, "looking for its seeds");
+                assert!(is_idle(node));
+                node.wait_ready();
+                assert_took(start, 10);
+                assert_eq!(node.get("/?room=a").text(), node.id);
+            });
+        }
+    });
+}
+
+fn a_node_without_seeds_is_ready_and_waits_for_its_app(mut proxies: Proxies) {
+    proxies.apps[0].stop();
+    start(&mut proxies, 0, &[]);
+    proxies.wait_ring(&[0]);
+    let (sent, mut client) = (Instant::now(), proxies.request(0, "a"));
+    let mut events = proxies.connect(0);
+    events.request("GET /?room=a", EVENTS);
+    assert_eq!(client.response().status(), 503);
+    assert_took(sent, 10);
+    events.expect_empty_event_stream();
+    assert_eq!(holds(proxies.node(0)), 0, "a failed connect leaves no hold");
+}
+
+/// This is a rolling change of the secret, which has reached n2 and n3.
+fn rejected_seeds_form_no_second_ring(mut proxies: Proxies) {
+    for (index, name) in ["old", "new", "new"].into_iter().enumerate() {
+        set_secrets(&mut proxies.cluster, index, &[secret(name)]);
+        start(
+            &mut proxies,
+            index,
+            if index == 0 { &[] } else { &[0, 1, 2] },
+        );
+    }
+    let rejected = [proxies.node(1), proxies.node(2)];
+    holds_for(PATIENCE, "neither serves", || {
+        rejected.into_iter().all(is_idle)
+    });
+    for (node, other) in [(rejected[0], "n3"), (rejected[1], "n2")] {
+        let view = node.view().expect("the node responds");
+        assert!(view.member(other).is_some(), "they have met: {view:?}");
+        wait_for_reason(node, "--cluster-secret-file");
+        wait_for_reason(node, "stop all nodes");
+    }
+    assert_eq!(ring(proxies.node(0)), ["n1"]);
+
+    // A rejection by one seed does not keep a node from joining another that is serving.
+    set_secrets(&mut proxies.cluster, 3, &[secret("old")]);
+    start(&mut proxies, 3, &[0, 1, 2, 3]);
+    proxies.node(3).wait_ready();
+    assert!(ring(proxies.node(3)).contains(&"n1".to_owned()));
+}
+
+fn the_two_modes_reject_each_other(mut proxies: Proxies) {
+    let [proxy, serve, joins_serve, serve_joins] = [0, 1, 2, 3];
+    for (index, seeds) in [
+        (proxy, &[][..]),
+        (serve, &[serve]),
+        (joins_serve, &[serve]),
+        (serve_joins, &[proxy]),
+    ] {
+        if [serve, serve_joins].contains(&index) {
+            proxies.cluster.nodes[index].args.clear();
+        }
+        set_secrets(&mut proxies.cluster, index, &[secret("ours")]);
+        start(&mut proxies, index, seeds);
+    }
+    wait_for_reason(proxies.node(joins_serve), "runs `ringpost serve`");
+    proxies.cluster.signal(&[serve], Signal::Kill);
+    let node = proxies.node(joins_serve);
+    holds_for(PATIENCE, "the rejection outlasts its seed", || {
+        // The details change if the seed dies in the middle of a call.
+        let reason = node.check_ready().expect_err("the node is not ready");
+        assert!(reason.contains("cannot join a seed"), "{reason}");
+        is_idle(node)
+    });
+    for node in proxies.cluster.running() {
+        let view = node.view().expect("the node responds");
+        assert!(view.members().all(|it| it["id"] == node.id), "{view:?}");
+    }
+    let view = proxies.node(serve_joins).view().expect("the node responds");
+    let failures = view.0["failed_seeds"].to_string();
+    assert!(failures.contains("proxy"), "{view:?}");
+}
+
+fn an_unreachable_node_stays_out_of_the_ring(mut proxies: Proxies) {
+    // With the default timeouts, the node is declared down and rejoins several times.
+    proxies.cluster = proxies.cluster.with_production_defaults();
+    let absent = proxies.cluster.add();
+    let nowhere = proxies.node(absent).peer;
+    proxies.flag(1, &format!("--advertise-peer={nowhere}"));
+    start(&mut proxies, 0, &[]);
+    proxies.node(0).wait_ready();
+    start(&mut proxies, 1, &[0]);
+    let (n1, n2) = (proxies.node(0), proxies.node(1));
+    let mut keys = 0..;
+    holds_for(PATIENCE, "n1 serves every new key alone", || {
+        let target = format!("/?room={}", keys.next().expect("the range is endless"));
+        n1.is_ready() && ring(n1) == ["n1"] && n1.get(&target).text() == "n1" && is_idle(n2)
+    });
+    wait_for_reason(n2, "--advertise-peer");
+    wait_until(scaled(TIMEOUT), "n1 names the address", || {
+        status(n1).contains(&format!("no peer has reached n2 at {nowhere}"))
+    });
+}
+
+fn a_node_that_has_left_is_called_again_only_if_it_is_a_seed(mut proxies: Proxies) {
+    proxies.cluster = proxies.cluster.with_seeds(2);
+    let mut proxies = proxies.started();
+    proxies.cluster.drain(&[1, 2], scaled(TIMEOUT));
+    proxies.cluster.wait_agreed(scaled(TIMEOUT));
+    let [seed, other] = [1, 2].map(|index| {
+        let address = proxies.node(index).peer;
+        let listener = retry(POLL_INTERVAL, TIMEOUT, || TcpListener::bind(address));
+        listener.set_nonblocking(true).expect("a valid socket");
+        listener
+    });
+    holds_for(TIMEOUT, "nobody calls n3", || other.accept().is_err());
+    wait_until(scaled(TIMEOUT), "n1 calls n2", || seed.accept().is_ok());
+}
