@@ -156,7 +156,7 @@ operations *scenarios:
 peerbench:
     .ci/run optimized peerbench
 
-# Benchmarks the installed alternatives (`proxy`: only proxies) for docs/concepts/comparison.md.
+# Benchmarks the alternatives for docs/concepts/comparison.md. `proxy` or `handoff` runs one part.
 compare *options:
     benches/peerbench/run compare {{options}}
 

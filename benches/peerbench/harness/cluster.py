@@ -8,7 +8,8 @@ import socket
 import subprocess
 import time
 from contextlib import contextmanager, suppress
-from ipaddress import IPv4Network
+from ipaddress import IPv4Address
+from itertools import cycle
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
@@ -17,6 +18,8 @@ from . import BenchError, machine
 
 # How long to wait for a cluster to form, or for a generator to reach its next stage.
 TIMEOUT_SECONDS = 60
+# Offsets into 127.1.0.0/16. All clusters share them, because several may run at a time.
+_HOSTS = cycle(range(1, 2**16 - 1))
 
 
 class Address(NamedTuple):
@@ -59,12 +62,11 @@ class Cluster:
         self.generators = []
         self._killed = []
         self._client_flags = [f"--protocol={protocol}"]
-        self._hosts = IPv4Network("127.1.0.0/16").hosts()
         self.nodes = [self.new_address() for _ in range(size)]
 
     def new_address(self):
         """Returns a free port on a new loopback IP, so that no other socket in this run can take it."""
-        with socket.create_server((str(next(self._hosts)), 0)) as listener:
+        with socket.create_server((str(IPv4Address("127.1.0.0") + next(_HOSTS)), 0)) as listener:
             return Address(*listener.getsockname())
 
     def write(self, name, text):
@@ -89,6 +91,16 @@ class Cluster:
         for process in processes:
             process.wait()
         self._killed += processes
+
+    def stop(self, processes):
+        """Sends SIGTERM to the processes, and waits until they have all exited successfully."""
+        self._check_servers()
+        self._killed += processes
+        for process in processes:
+            process.terminate()
+        self.wait_until("the servers have stopped", lambda: all(process.poll() is not None for process in processes))
+        if failed := [process for process in processes if process.returncode]:
+            raise BenchError(f"{Path(failed[0].args[0]).name} exited with {failed[0].returncode} after SIGTERM")
 
     def secure_clients(self, ca_file, tokens):
         """Makes generators connect with TLS, and log in with `tokens`, which is indexed by user."""

@@ -5,10 +5,11 @@ import select
 import time
 from contextlib import ExitStack
 from functools import partial
+from itertools import count, islice
 
-from . import BenchError, log, report
+from . import report
 from .measure import sample_traffic
-from .proxies import PROXIES, use_unpacked_programs
+from .proxies import PROXIES, choose, upgrade_request
 from .results import Case, Results
 from .systems import System
 
@@ -28,13 +29,14 @@ class Deployment:
         self.tls = tls
         self.proxies = product(cluster, tls)
         self.nodes = []
+        self.unused_keys = count(KEYS)
         if nodes:
             self.add_nodes(nodes)
         else:
             self._start_node(cluster.nodes[0])
 
-    def add_nodes(self, count):
-        for _ in range(count):
+    def add_nodes(self, number):
+        for _ in range(number):
             self.nodes.append(self.cluster.new_address())
             self._start_node(self.nodes[-1])
         self.proxies.route(self.nodes)
@@ -51,10 +53,7 @@ class Deployment:
         entry = self.cluster.nodes[0]
         connection = sockets.enter_context(entry.connect())
         connection.settimeout(HANDSHAKE_TIMEOUT_SECONDS)
-        connection.sendall(
-            f"GET /?key=u{key} HTTP/1.1\r\nHost: {entry}\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
-            "Sec-WebSocket-Key: cGVlcmJlbmNoLWtleS0wMA==\r\nSec-WebSocket-Version: 13\r\n\r\n".encode()
-        )
+        connection.sendall(upgrade_request(entry, f"u{key}"))
         head = b""
         while b"\r\n\r\n" not in head and (data := connection.recv(4096)):
             head += data
@@ -67,7 +66,8 @@ class Deployment:
             return self.connect(key, sockets)[1]
 
     def keys_of_last_node(self):
-        return [key for key in range(FAILOVER_KEYS) if self.app_of(key) == str(self.last_app)]
+        """Tries unused keys, because Ringpost keeps the others where they are for a while."""
+        return [key for key in islice(self.unused_keys, FAILOVER_KEYS) if self.app_of(key) == str(self.last_app)]
 
 
 def echo(cluster, options):
@@ -129,9 +129,9 @@ ROWS = [
     ("CPU per message, two hops with TLS, µs", ENCRYPTED, "cpu_us"),
     ("Median round trip, two hops with TLS, µs", ENCRYPTED, "p50_us"),
     ("Memory per idle connection, one hop, KiB", LOCAL, "kib"),
-    ("Fourth node added: keys moved, %", ADDED, "moved"),
+    ("Fourth node added: keys moved at once, %", ADDED, "moved"),
     ("Fourth node added: keys split, %", ADDED, "split"),
-    ("Fourth node added: connections that must reconnect, %", ADDED, "closed"),
+    ("Fourth node added: connections closed at once, %", ADDED, "closed"),
     ("Node killed: time until its keys are served, s", KILLED, "seconds"),
 ]
 
@@ -151,17 +151,7 @@ def _case(product, description, nodes, tls, measurement):
 
 
 def main(options):
-    use_unpacked_programs()
-    products, skipped = [], []
-    for product in (PROXIES[name] for name in options.systems or PROXIES):
-        reason = f"{product.program.name}. Not installed: {product.program.install_hint}."
-        if product.program.version():
-            products.append(product)
-        elif options.systems or product is PROXIES["ringpost"]:
-            raise BenchError(f"cannot measure {reason}")
-        else:
-            skipped.append(f"- Skipped: {reason}")
-            log(skipped[-1])
+    products, skipped = choose(PROXIES, options.systems)
     setups = dict.fromkeys(setup for _, setup, _ in ROWS)
     cases = {(setup, product): _case(product, *setup) for setup in setups for product in products}
     results = Results()

@@ -12,14 +12,17 @@ import os
 import secrets
 import signal
 from pathlib import Path
+from typing import NamedTuple
 
-from . import ROOT
+from . import ROOT, BenchError, log
+from .cluster import Address
 from .credentials import issue_certificate
 from .systems import RINGPOST, Program, get
 
 # The limit of each nginx and HAProxy process. A client takes two file descriptors.
 MAX_CLIENTS = 8000
 INSTALL_HINT = "run `just tools`, or put it on the PATH"
+HAPROXY_SERVER_FLAGS = "weight 100 check inter 1s"
 
 
 def use_unpacked_programs():
@@ -28,6 +31,51 @@ def use_unpacked_programs():
     os.environ["PATH"] = f"{folder}/usr/sbin:{os.environ['PATH']}:/usr/sbin"
     if libraries := [*folder.glob("usr/lib"), *folder.glob("usr/lib/*-linux-*")]:
         os.environ["LD_LIBRARY_PATH"] = ":".join(map(str, libraries))
+
+
+def choose(products, names):
+    """Returns the products to measure, and a note for each skipped one. Explicit choices must be installed."""
+    use_unpacked_programs()
+    chosen, skipped = [], []
+    for product in (products[name] for name in names or products):
+        reason = f"{product.program.name}. Not installed: {product.program.install_hint}."
+        if product.program.version():
+            chosen.append(product)
+        elif names or product.program is RINGPOST:
+            raise BenchError(f"cannot measure {reason}")
+        else:
+            skipped.append(f"- Skipped: {reason}")
+            log(skipped[-1])
+    return chosen, skipped
+
+
+def upgrade_request(address, key):
+    return (
+        f"GET /?key={key} HTTP/1.1\r\nHost: {address}\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
+        "Sec-WebSocket-Key: cGVlcmJlbmNoLWtleS0wMA==\r\nSec-WebSocket-Version: 13\r\n\r\n"
+    ).encode()
+
+
+class NodeAddresses(NamedTuple):
+    client: Address
+    peer: Address
+    admin: Address
+
+
+def start_ringpost(cluster, node, app, seeds, flags):
+    """Without seeds, the node starts a ring at once. As its own seed, it would wait 10 s."""
+    ports = [f"--listen={node.client}", f"--peer-listen={node.peer}", f"--admin-listen={node.admin}"]
+    command = [os.environ["RINGPOST_BIN"], "proxy", f"--upstream={app}", "--key=query:key", "--threads=1"]
+    join = [f"--seeds={','.join(map(str, seeds))}"] if seeds else []
+    return cluster.start_server(*command, *ports, *join, *flags)
+
+
+def wait_for_ring(cluster, admin, is_complete):
+    def is_settled():
+        get(admin, "/readyz")
+        return is_complete(sum(member["in_ring"] for member in json.loads(get(admin, "/v1/cluster"))["members"]))
+
+    cluster.wait_until("the nodes agree on the ring", is_settled)
 
 
 class Ringpost:
@@ -41,29 +89,21 @@ class Ringpost:
 
     def start_node(self, address, app):
         server = self._start(address, app)
-        self._wait_for_ring(self.admins[-1], lambda members: members > 0)
+        wait_for_ring(self.cluster, self.admins[-1], lambda members: members > 0)
         return server
 
     def route(self, nodes):
         # Nothing listens at this node's upstream, so it stays off the ring and forwards everything.
         self.entry = self.entry or self._start(self.cluster.nodes[0], self.cluster.new_address())
         for admin in self.admins:
-            self._wait_for_ring(admin, lambda members: members == len(nodes))
+            wait_for_ring(self.cluster, admin, lambda members: members == len(nodes))
 
     def _start(self, address, app):
-        seeds = [f"--seeds={self.peers[0]}"] if self.peers else []
-        self.peers.append(self.cluster.new_address())
-        self.admins.append(self.cluster.new_address())
-        ports = [f"--listen={address}", f"--peer-listen={self.peers[-1]}", f"--admin-listen={self.admins[-1]}"]
-        command = [os.environ["RINGPOST_BIN"], "proxy", f"--upstream={app}", "--key=query:key", "--threads=1"]
-        return self.cluster.start_server(*command, *ports, *seeds, *self.flags)
-
-    def _wait_for_ring(self, admin, is_complete):
-        def is_settled():
-            get(admin, "/readyz")
-            return is_complete(sum(member["in_ring"] for member in json.loads(get(admin, "/v1/cluster"))["members"]))
-
-        self.cluster.wait_until("the nodes agree on the ring", is_settled)
+        node = NodeAddresses(address, self.cluster.new_address(), self.cluster.new_address())
+        server = start_ringpost(self.cluster, node, app, self.peers[:1], self.flags)
+        self.peers.append(node.peer)
+        self.admins.append(node.admin)
+        return server
 
 
 class Nginx:
@@ -143,26 +183,29 @@ class HAProxy:
         self.entry = self._start(self.cluster.nodes[0], [f"{node} {self.server_flags}" for node in nodes], *reload)
 
     def _start(self, bind, upstreams, *flags):
-        config = f"""
-            global
-                nbthread 1
-                maxconn {MAX_CLIENTS}
-            listen proxy
-                bind {bind}
-                mode http
-                option forwardfor
-                option redispatch 1
-                timeout connect 5s
-                timeout client 30s
-                timeout server 30s
-                timeout tunnel 1h
-                balance url_param key
-                hash-type consistent
-                default-server weight 100 check inter 1s
-        """
-        config += "".join(f"server n{index} {upstream}\n" for index, upstream in enumerate(upstreams))
-        path = self.cluster.write(f"{len(self.cluster.servers)}.cfg", config)
-        return self.cluster.start_server("haproxy", "-db", "-f", path, *flags)
+        servers = (f"server n{index} {upstream} {HAPROXY_SERVER_FLAGS}\n" for index, upstream in enumerate(upstreams))
+        return start_haproxy(self.cluster, bind, "".join(servers), *flags)
+
+
+def start_haproxy(cluster, bind, more_config, *flags):
+    config = f"""
+        global
+            nbthread 1
+            maxconn {MAX_CLIENTS}
+        listen proxy
+            bind {bind}
+            mode http
+            option forwardfor
+            option redispatch 1
+            timeout connect 5s
+            timeout client 30s
+            timeout server 30s
+            timeout tunnel 1h
+            balance url_param key
+            hash-type consistent
+    """
+    path = cluster.write(f"{len(cluster.servers)}.cfg", f"{config}{more_config}\n")
+    return cluster.start_server("haproxy", "-db", "-f", path, *flags)
 
 
 PROXIES = {"ringpost": Ringpost, "nginx": Nginx, "haproxy": HAProxy}

@@ -27,7 +27,7 @@ def table(head, rows):
 def conditions(results, programs, options):
     """Lists the conditions that a reader needs to interpret and reproduce the results."""
     versions = ", ".join(f"{program.name} {program.version()}" for program in dict.fromkeys(programs))
-    shown = ("warmup", "seconds", "rate", "window", "receivers", "connections", "ramp", "hold")
+    shown = ("warmup", "seconds", "rate", "window", "receivers", "connections", "ramp", "hold", "rooms")
     settings = ", ".join(f"`{name}` {vars(options)[name]:.10g}" for name in shown if name in options)
     lines = [
         f"- Measured on {datetime.date.today()} with {machine.describe()}.",

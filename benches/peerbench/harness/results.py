@@ -4,6 +4,7 @@ import statistics
 import time
 from collections import defaultdict
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 
 from . import BenchError, log
@@ -39,14 +40,15 @@ class Results:
         self.runs = defaultdict(list)
         self.problems = defaultdict(list)
 
-    def run_rounds(self, cases, options):
+    def run_rounds(self, cases, options, at_once=1):
         """Runs every case once per round, so that a temporary slowdown does not penalize a single system."""
         start = time.monotonic()
         while self.rounds < options.runs:
             self.rounds += 1
             log(f"round {self.rounds} of {options.runs}")
-            for case in cases:
-                self.run(case, options)
+            # Only the main thread can be interrupted, so use no others unless they are needed.
+            with ThreadPoolExecutor(at_once) as pool:
+                list((pool.map if at_once > 1 else map)(lambda case: self.run(case, options), cases))
             with_next_round = (time.monotonic() - start) / self.rounds * (self.rounds + 1)
             if with_next_round > options.minutes * 60:
                 break

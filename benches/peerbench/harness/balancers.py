@@ -1,0 +1,126 @@
+"""Puts `ringpost proxy`, nginx or HAProxy in front of stateful apps, as an operator would.
+
+Ringpost has a node beside each app, and clients connect to any of them. nginx and HAProxy are one
+process in front of all apps. Each class keeps `cluster.nodes` up to date for the clients.
+"""
+
+import json
+import re
+from collections import defaultdict
+from pathlib import Path
+
+from . import machine, proxies
+from .systems import RINGPOST, get
+
+
+class Direct:
+    """No proxy at all, for the control. It also defines the interface. Apps are given by address."""
+
+    def __init__(self, cluster, rebalance):
+        self.cluster = cluster
+        self.rebalance = rebalance
+        # The processes that run on each app's machine, and would crash with it.
+        self.sidecars = defaultdict(list)
+
+    def route(self, apps):
+        """Is called after apps have started or stopped, with those that now run."""
+        self.cluster.nodes = list(apps)
+
+    def drain(self, apps):
+        """Is called before these apps stop."""
+
+
+class Ringpost(Direct):
+    program = RINGPOST
+
+    def __init__(self, cluster, rebalance):
+        super().__init__(cluster, rebalance)
+        # A node that restarts keeps its addresses, and therefore its name.
+        self.addresses = defaultdict(lambda: proxies.NodeAddresses(*(cluster.new_address() for _ in range(3))))
+
+    def route(self, apps):
+        seeds = [self.addresses[app].peer for app in apps if self.sidecars[app]]
+        for app in apps:
+            if not self.sidecars[app]:
+                flags = [f"--rebalance={self.rebalance}"]
+                self.sidecars[app] = [proxies.start_ringpost(self.cluster, self.addresses[app], app, seeds, flags)]
+                seeds = seeds or [self.addresses[app].peer]
+        for app in apps:
+            proxies.wait_for_ring(self.cluster, self.addresses[app].admin, lambda members: members == len(apps))
+        self.cluster.nodes = [self.addresses[app].client for app in apps]
+
+    def drain(self, apps):
+        leaving = [self.addresses[app].client for app in apps]
+        self.cluster.nodes = [node for node in self.cluster.nodes if node not in leaving]
+        self.cluster.stop([node for app in apps for node in self.sidecars.pop(app)])
+
+    def holds(self):
+        return sum(json.loads(get(node.admin, "/v1/cluster"))["holds"] for node in self.addresses.values())
+
+
+class Nginx(Direct):
+    """Hashes consistently, and is reloaded after each change. Until then, it skips apps that refuse it."""
+
+    program = proxies.Nginx.program
+
+    def __init__(self, cluster, rebalance):
+        super().__init__(cluster, rebalance)
+        cluster.nodes = [cluster.new_address()]
+        self.nginx = proxies.Nginx(cluster, tls=False)
+
+    def route(self, apps):
+        old = self._workers() if self.nginx.entry else set()
+        self.nginx.route(apps)
+        self.cluster.wait_until(
+            "nginx has loaded its configuration", lambda: (new := self._workers()) and not new & old
+        )
+
+    def _workers(self):
+        """Returns the workers that accept connections. Those from before a reload only keep theirs open."""
+        pids = machine.with_children(self.nginx.entry.pid)[1:]
+        return {pid for pid in pids if b"shutting down" not in Path(f"/proc/{pid}/cmdline").read_bytes()}
+
+
+class HAProxy(Direct):
+    """Hashes new keys, and then sticks to that app. Changes use the runtime API, which keeps the table."""
+
+    program = proxies.HAProxy.program
+
+    def __init__(self, cluster, rebalance):
+        super().__init__(cluster, rebalance)
+        cluster.nodes = [cluster.new_address()]
+        self.api = cluster.new_address()
+        self.known = set()
+        sticky = f"""
+                stick-table type string len 32 size 1m
+                stick on url_param(key)
+            global
+                stats socket ipv4@{self.api} level admin
+        """
+        proxies.start_haproxy(cluster, cluster.nodes[0], sticky)
+        cluster.wait_for_listener(self.api)
+
+    def route(self, apps):
+        for app in apps:
+            if app not in self.known:
+                self._call(f"add server proxy/{app.host} {app} {proxies.HAPROXY_SERVER_FLAGS}")
+                self._call(f"enable health proxy/{app.host}")
+                self.known.add(app)
+        # One call, so that no key is placed while only some of the new apps are ready.
+        states = {app: "ready" if app in apps else "maint" for app in self.known}
+        self._call(";".join(f"set server proxy/{app.host} state {state}" for app, state in states.items()))
+
+    def drain(self, apps):
+        self._call(";".join(f"set server proxy/{app.host} state drain" for app in apps))
+
+    def holds(self):
+        return int(re.search(r"used:\s*(\d+)", self._call("show table"))[1])
+
+    def _call(self, command):
+        with self.api.connect() as connection:
+            connection.sendall(f"{command}\n".encode())
+            with connection.makefile() as reply:
+                return reply.read()
+
+
+BALANCERS = {"ringpost": Ringpost, "nginx": Nginx, "haproxy": HAProxy}

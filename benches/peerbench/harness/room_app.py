@@ -1,0 +1,105 @@
+"""A stateful WebSocket app for the handoff comparison. Usage: room_app.py HOST PORT STORE
+
+It loads a room on its first socket, acknowledges each update at once, and saves the room
+periodically and after its last socket. The store is a directory that all instances share, with one
+file per room. A save overwrites the file, so two open copies of a room lose each other's updates.
+"""
+
+import asyncio
+import base64
+import hashlib
+import os
+import re
+import signal
+import sys
+from collections import Counter
+from contextlib import suppress
+from itertools import cycle
+from pathlib import Path
+
+SAVE_INTERVAL_SECONDS = 2
+# How long the last save takes, as with a slow database. A much faster one would land before a client
+# can reconnect, so a proxy without a handoff would lose nothing either.
+SAVE_SECONDS = 0.3
+# From RFC 6455.
+TEXT, CLOSE = 1, 8
+ACCEPT_SUFFIX = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11"
+
+
+def frame(opcode, payload, is_client=False):
+    """Encodes a WebSocket frame of under 126 bytes. A client's mask is zero, which changes nothing."""
+    return bytes([0x80 | opcode, is_client << 7 | len(payload)]) + bytes(4 * is_client) + payload
+
+
+async def read_frame(reader):
+    """Returns the opcode and payload of a frame of under 126 bytes."""
+    first, second = await reader.readexactly(2)
+    mask = await reader.readexactly(4) if second & 0x80 else bytes(4)
+    payload = await reader.readexactly(second & 0x7F)
+    return first & 0x0F, bytes(byte ^ key for byte, key in zip(payload, cycle(mask)))
+
+
+def load(store, room):
+    """Returns the updates that were saved for a room."""
+    return (store / room).read_bytes().split() if (store / room).exists() else []
+
+
+class App:
+    def __init__(self, store):
+        self.store = store
+        self.rooms = {}
+        self.sockets = Counter()
+
+    async def run(self, host, port):
+        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, self._stop)
+        async with await asyncio.start_server(self._serve, host, port, backlog=1024):
+            while True:
+                await asyncio.sleep(SAVE_INTERVAL_SECONDS)
+                self._save(self.rooms)
+
+    def _stop(self):
+        # The best case for any proxy: no socket closes, and none is refused, until all is saved.
+        self._save(self.rooms)
+        os._exit(0)
+
+    def _save(self, rooms):
+        draft = self.store / f"draft-{os.getpid()}"
+        for room in rooms:
+            draft.write_bytes(b" ".join(self.rooms[room]))
+            draft.replace(self.store / room)
+
+    async def _serve(self, reader, writer):
+        with suppress(OSError, EOFError):
+            while not (nonce := re.search(rb"(?i)websocket-key: (\S+)", head := await reader.readuntil(b"\r\n\r\n"))):
+                writer.write(b"HTTP/1.1 204 No Content\r\n\r\n")
+            accept = base64.b64encode(hashlib.sha1(nonce[1] + ACCEPT_SUFFIX).digest())
+            # The `App` header tells the harness where a room was routed.
+            writer.write(
+                b"HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
+                b"Sec-WebSocket-Accept: %s\r\nApp: %d\r\n\r\n" % (accept, os.getpid())
+            )
+            await self._join(re.search(rb"\?key=(\w+)", head)[1].decode(), reader, writer)
+        writer.close()
+
+    async def _join(self, room, reader, writer):
+        if room not in self.rooms:
+            self.rooms[room] = load(self.store, room)
+        self.sockets[room] += 1
+        try:
+            while (received := await read_frame(reader))[0] == TEXT:
+                self.rooms[room].append(received[1])
+                writer.write(frame(*received))
+            writer.write(frame(*received))
+        finally:
+            writer.close()
+            # The socket counts until now, so a client that returns meanwhile finds the room loaded.
+            await asyncio.sleep(SAVE_SECONDS)
+            self.sockets[room] -= 1
+            if not self.sockets[room]:
+                self._save([room])
+                del self.rooms[room]
+
+
+if __name__ == "__main__":
+    host, port, store = sys.argv[1:]
+    asyncio.run(App(Path(store)).run(host, int(port)))
