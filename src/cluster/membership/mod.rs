@@ -21,8 +21,9 @@
 //! - **Generations.** Each process has a higher generation than its predecessor, so a restarted
 //!   node replaces its old record immediately.
 //! - **Stale verdicts.** A member that was cut off has marked its peers as down, and gossips that
-//!   when it returns. Its reports of down nodes are therefore ignored for a while. Otherwise,
-//!   healing a network partition would make healthy nodes evict each other.
+//!   when it returns, even if they only got as far as suspecting it. A member that is joining may
+//!   pass such verdicts on. Their reports of down nodes are therefore ignored for a while.
+//!   Otherwise, healing a network partition would make healthy nodes evict each other.
 //! - **Reachability.** A node can be required to prove that its peers can call it. Until then, it
 //!   stays off the ring, and its verdicts on others are ignored. See `reachability.rs`.
 //! - **Local health.** An overloaded node stretches its timeouts, and a slow or flapping node
@@ -74,7 +75,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 use self::health::{Health, WITNESSES};
 use self::latency::{ProbeId, RoundTrips};
 use self::reachability::Reachability;
-use crate::ring::view::{AppState, Disk, DiskState, Member, MemberState, View};
+use crate::ring::view::{AppState, Disk, DiskState, Member, MemberState, Standing, View};
 use crate::ring::{Partitions, Seed};
 
 pub use self::health::HealthFeedback;
@@ -115,8 +116,8 @@ const DUPLICATE_QUERY_INTERVAL: Duration = Duration::from_secs(1);
 /// threshold is below the probe timeout, but above the usual delays caused by a busy machine or by
 /// CPU throttling in a container.
 const STALL_THRESHOLD: Duration = Duration::from_millis(100);
-/// How long after a member returns to ignore its reports that other nodes are down. By then the
-/// network partition has healed, and the member has reached those nodes itself.
+/// How long after a member returns or joins to ignore its reports that other nodes are down. By then
+/// the network partition has healed, and the member has reached those nodes itself.
 const DISTRUST_RETURNED_FOR: Duration = Duration::from_secs(10);
 /// Maximum clock skew between nodes, in milliseconds. Generations further in the future are
 /// rejected, because a restarted node could not supersede them.
@@ -247,8 +248,8 @@ struct RecordFilter {
     /// The wall clock time in milliseconds since the Unix epoch, if known.
     unix_ms: Option<u64>,
     rejected: Option<Rejected>,
-    /// The processes that are down or have recently returned, and when each was last seen down.
-    recently_down: BTreeMap<(NodeId, Generation), Duration>,
+    /// The processes that were recently down, suspect or joining, and when each last was.
+    distrusted: BTreeMap<(NodeId, Generation), Duration>,
     /// The members that this node currently suspects.
     suspects: BTreeSet<NodeId>,
     /// The probe that the current event has sent, and the one whose response it has received. foca
@@ -268,7 +269,7 @@ impl RecordFilter {
             networks: Vec::new(),
             unix_ms: None,
             rejected: None,
-            recently_down: BTreeMap::new(),
+            distrusted: BTreeMap::new(),
             suspects: BTreeSet::new(),
             probe_sent: None,
             probe_acked: None,
@@ -320,16 +321,19 @@ impl RecordFilter {
         false
     }
 
-    /// Updates the sets of suspect and down members, and evicts members that have been back for
+    /// Updates the sets of suspect and distrusted members, and evicts those that have been back for
     /// [`DISTRUST_RETURNED_FOR`].
     fn observe(&mut self, now: Duration, members: &[Member]) {
-        let in_state = |state| members.iter().filter(move |member| member.state == state);
-        self.recently_down
-            .retain(|_, down_at| now < *down_at + DISTRUST_RETURNED_FOR);
-        let down = in_state(MemberState::Down);
-        self.recently_down
-            .extend(down.map(|member| ((member.id.clone(), member.generation), now)));
-        self.suspects = in_state(MemberState::Suspect)
+        self.distrusted
+            .retain(|_, at| now < *at + DISTRUST_RETURNED_FOR);
+        let unsettled = members
+            .iter()
+            .filter(|it| it.state != MemberState::Alive || it.standing != Standing::FULL);
+        self.distrusted
+            .extend(unsettled.map(|member| ((member.id.clone(), member.generation), now)));
+        self.suspects = members
+            .iter()
+            .filter(|member| member.state == MemberState::Suspect)
             .map(|member| member.id.clone())
             .collect();
     }
@@ -349,7 +353,7 @@ impl RecordFilter {
                 let process = (sender.id.clone(), sender.generation);
                 // A real failure is preceded by a suspicion.
                 !self.suspects.contains(subject)
-                    && (!sender.standing.is_reached || self.recently_down.contains_key(&process))
+                    && (sender.standing != Standing::FULL || self.distrusted.contains_key(&process))
             }
         }
     }
@@ -1296,9 +1300,16 @@ impl FocaRuntime {
 
     /// Makes the parked gossip rounds due.
     fn resume_gossip(&mut self) {
-        let rounds = self.parked_gossip.drain(..);
-        self.timers
-            .extend(rounds.map(|timer| Reverse((self.now, timer))));
+        for timer in std::mem::take(&mut self.parked_gossip) {
+            self.schedule(Duration::ZERO, timer);
+        }
+    }
+
+    fn schedule(&mut self, after: Duration, timer: Timer<Identity>) {
+        // A process that resumes from a pause reads its packets first. The timers that those set
+        // have missed nothing, so they must not be postponed along with the older ones.
+        self.postpone_late_timers();
+        self.timers.push(Reverse((self.now + after, timer)));
     }
 
     fn set_now(&mut self, now: Duration) {
@@ -1361,7 +1372,6 @@ impl Runtime<Identity> for &mut FocaRuntime {
         } else {
             1.0
         };
-        let after = after.mul_f64(multiplier.max(self.slowdown));
-        self.timers.push(Reverse((self.now + after, event)));
+        self.schedule(after.mul_f64(multiplier.max(self.slowdown)), event);
     }
 }

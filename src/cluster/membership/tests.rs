@@ -6,7 +6,6 @@ use bytes::{Buf, BufMut};
 use foca::{Header, Identity as _};
 
 use super::*;
-use crate::ring::view::Standing;
 
 const NOW: Duration = Duration::from_secs(1);
 
@@ -173,6 +172,20 @@ fn an_exchange_marks_a_known_member_as_down() {
     receive(&mut membership, "n2", vec![Record::alive(node("n3", 1))]);
     receive(&mut membership, "n2", vec![Record::down(node("n3", 1))]);
     assert_eq!(state(&membership, "n3"), Some(MemberState::Down));
+}
+
+#[test]
+fn a_member_that_was_just_suspect_or_joining_cannot_declare_others_down() {
+    let suspect = Record::new(node("n2", 1), 0, State::Suspect);
+    let joining = Record::alive(node("n2", 1).revised(|it| it.standing.is_serving = false));
+    for before in [suspect, joining] {
+        let mut n1 = membership("n1", 1);
+        let n2 = before.id().revised(|it| it.standing = Standing::FULL);
+        receive(&mut n1, "n3", vec![before]);
+        receive_from(&mut n1, n2.clone(), Vec::new());
+        receive_from(&mut n1, n2, vec![Record::down(node("n3", 1))]);
+        assert_eq!(state(&n1, "n3"), Some(MemberState::Alive));
+    }
 }
 
 #[test]
@@ -591,6 +604,16 @@ fn a_long_pause_postpones_all_timers() {
         [Timer::PeriodicGossip(1)]
     );
     assert_eq!(runtime.next_timer(), Some(1300 * MS));
+}
+
+#[test]
+fn a_timer_that_is_set_after_a_pause_is_not_postponed() {
+    let mut runtime = FocaRuntime::default();
+    schedule_timer(&mut runtime, 100 * MS, Timer::PeriodicGossip(1));
+    runtime.set_now(60_000 * MS);
+    schedule_timer(&mut runtime, 200 * MS, Timer::PeriodicGossip(2));
+    runtime.postpone_late_timers();
+    assert_eq!(take_due_timers(&mut runtime, 60_200 * MS).len(), 2);
 }
 
 #[test]
