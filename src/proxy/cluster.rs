@@ -12,7 +12,7 @@ use ringpost_base::metrics::counters::Counters;
 use ringpost_base::util::lock::locked;
 use ringpost_cluster::membership::Input;
 use ringpost_cluster::membership::seeds::{FailedSeeds, SeedReply};
-use ringpost_cluster::ring::view::{AppState, MemberState, Standing, View};
+use ringpost_cluster::ring::view::{AppState, Member, MemberState, Standing, View};
 use ringpost_net::peer::{Candidate, Command, Host, PeerGate, Slowdown};
 use ringpost_net::runtime::log_throttle::LogThrottle;
 use ringpost_net::runtime::supervisor::propagate_panic;
@@ -161,13 +161,13 @@ impl Cluster {
     }
 
     fn decide_entry(&self) -> Result<Entry, Obstacle> {
-        let (joining, now) = (locked(&self.joining), self.started_at.elapsed());
+        let (mut joining, now) = (locked(&self.joining), self.started_at.elapsed());
         self.holder
             .with(|holds, _| joining.decide(now, holds.view(), holds.awaited()))
     }
 
     /// Waits until this node may serve, and announces that it does.
-    pub async fn join(&self, gossip: &mpsc::Sender<Command>) {
+    pub async fn join(&self, config: &ProxyConfig, gossip: &mpsc::Sender<Command>) {
         // Otherwise, a node that is ready could still report a healthy app as down.
         self.has_checked_app.wait().await;
         let node = self.view().me.clone();
@@ -186,6 +186,10 @@ impl Cluster {
         }
         // Fails only if the node has stopped.
         let _ = gossip.send(Command::Input(Input::Serve)).await;
+        if config.node.seeds.is_empty() {
+            self.until(|view| view.members.len() > 1).await;
+            warn!(%node, "this node has peers but no --seeds, so a restart would split their keys");
+        }
     }
 
     /// Checks the app and gossips its state. Never returns.
@@ -280,8 +284,19 @@ impl Host for Cluster {
         caller.key_sources = self.key_sources;
     }
 
-    /// Rejecting a peer for its `--key` would split the cluster during a rolling change of it.
     fn admit(&self, _: &PeerGate, peer: &Candidate<'_>) -> Result<(), Status> {
+        // A new process would replace the old one in gossip, which voids its holds mid-handoff.
+        let is_stopping_predecessor = |member: &Member| {
+            member.draining
+                && member.state != MemberState::Down
+                && member.generation != peer.id.generation
+        };
+        let id = &peer.id.node;
+        if self.view().member(id).is_some_and(is_stopping_predecessor) {
+            let reason = format!("the previous process of {id} is still handing off its keys");
+            return Err(Status::failed_precondition(reason));
+        }
+        // Rejecting a peer for its `--key` would split the cluster during a rolling change of it.
         if peer.caller.key_sources != self.key_sources
             && locked(&self.key_mismatch_log).allow().is_some()
         {

@@ -243,11 +243,15 @@ impl ProxyConfig {
             Some(peer) => ("advertise-peer", peer.clone()),
             None => ("peer-listen", self.node.peer_listen.to_string()),
         };
-        if is_loopback(&peer) != Some(true) {
+        // Do not resolve the node's own name, which `/etc/hosts` may map to loopback on this machine.
+        let address = peer
+            .replace("localhost:", "127.0.0.1:")
+            .parse::<SocketAddr>();
+        if !address.is_ok_and(|address| address.ip().to_canonical().is_loopback()) {
             return Ok(());
         }
         let mut seeds = self.node.seeds.iter();
-        let Some(seed) = seeds.find(|seed| is_loopback(seed) == Some(false)) else {
+        let Some(seed) = seeds.find(|seed| is_remote(seed)) else {
             return Ok(());
         };
         let reason = format!(
@@ -265,10 +269,10 @@ impl ProxyConfig {
     }
 }
 
-/// Returns whether `host:port` is a loopback address, or `None` if its name does not resolve.
-fn is_loopback(address: &str) -> Option<bool> {
-    let mut addresses = address.to_socket_addrs().ok()?;
-    Some(addresses.any(|address| address.ip().to_canonical().is_loopback()))
+/// Returns whether `host:port` resolves, and to no loopback address.
+fn is_remote(address: &str) -> bool {
+    let addresses = address.to_socket_addrs();
+    addresses.is_ok_and(|mut all| all.all(|address| !address.ip().to_canonical().is_loopback()))
 }
 
 /// Turns `host:port` into `HOST-PORT`. A long name keeps its start, which identifies the machine.

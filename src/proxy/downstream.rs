@@ -6,6 +6,8 @@
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::pin::pin;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 use std::task::{Poll, ready};
 use std::time::Duration;
@@ -14,6 +16,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use hyper::Request;
 use hyper::body::Incoming;
+use hyper::header::UPGRADE;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -69,8 +72,10 @@ pub async fn serve(
 ) {
     let (socket, upgrade) = (Mutex::new(socket), Mutex::new(None));
     let (has_request, reset) = (CancellationToken::new(), CancellationToken::new());
-    let service = service_fn(|request| {
+    let is_handshake = AtomicBool::new(false);
+    let service = service_fn(|request: Request<Incoming>| {
         has_request.cancel();
+        is_handshake.store(request.headers().contains_key(UPGRADE), Relaxed);
         let wants_events = wants_event_stream(&request);
         let upgrade = &upgrade;
         handler.handle(request, &reset).map(move |result| {
@@ -102,9 +107,11 @@ pub async fn serve(
                 // hyper has already responded to a request that it could not parse.
                 break result.err().is_none_or(|error| error.is_parse() || error.is_timeout());
             }
-            () = &mut stopping, if policy.closes_on_stop => {
+            // hyper would add `Connection: close` to a 101, which some clients reject. A handshake
+            // ends the connection soon anyway, or else the node's exit does.
+            () = &mut stopping, if policy.closes_on_stop => if !is_handshake.load(Relaxed) {
                 std::pin::Pin::new(&mut connection).graceful_shutdown();
-            }
+            },
             () = sleep(CHECK_INTERVAL) => {
                 // hyper stops reading once it holds bytes of the next request or of an unread body.
                 // It would then keep a long poll open forever for a client that has gone.

@@ -4,7 +4,7 @@
 //! request. [`Forwarder::send`] then sends it, exactly once. The entry node and the holder run the
 //! same code: the only difference is whether a [`Route`] leads to a peer or to the app.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
@@ -15,7 +15,9 @@ use hyper::{Request, Response, StatusCode};
 use ringpost_base::id::NodeId;
 use ringpost_base::metrics::gauges::Gauges;
 use ringpost_base::metrics::proxy::ProxyMetrics;
+use ringpost_base::util::lock::locked;
 use ringpost_cluster::ring::view::{Member, PeerId, View};
+use ringpost_net::runtime::log_throttle::LogThrottle;
 use ringpost_net::runtime::tasks::Tasks;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -41,6 +43,7 @@ pub struct Forwarder {
     pub metrics: ProxyMetrics,
     pub gauges: Arc<Gauges>,
     pub tasks: Tasks,
+    pub slow_app_log: Mutex<LogThrottle>,
 }
 
 /// A connection that is ready for one request.
@@ -310,7 +313,17 @@ impl Forwarder {
         };
         if let Some(deadline) = deadline {
             self.metrics.moved.inc();
-            Box::pin(tunnel.close(deadline, lease.hold.take())).await;
+            let hold = lease.hold.take();
+            let is_release = hold.is_some();
+            Box::pin(tunnel.close(deadline, hold)).await;
+            if is_release
+                && tunnel.is_server_behind()
+                && let Some(count) = locked(&self.slow_app_log).allow()
+            {
+                tracing::warn!(node = %self.config.node.id, count,
+                    "the app did not close a WebSocket within 5 s, so it may still be using a key \
+                     that is moving");
+            }
         }
         self.metrics.websockets.replace(1, 0);
     }

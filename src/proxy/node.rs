@@ -4,7 +4,7 @@
 //! of their own, so that load does not make a healthy node look dead.
 
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use ringpost_base::config::{Config, ConfigError};
@@ -108,6 +108,7 @@ impl ProxyNode {
             peers: Arc::new(Peers::new(Arc::clone(&gate))),
             metrics: ProxyMetrics::default(),
             gauges: Arc::default(),
+            slow_app_log: Mutex::default(),
             tasks: tasks.clone(),
         });
         let [on_network, on_control] = [&network, &control].map(|threads| threads.handle.clone());
@@ -181,7 +182,7 @@ impl ProxyNode {
             tokio::join!(
                 cluster.follow(views),
                 cluster.watch_app(config, &gossip),
-                cluster.join(&gossip),
+                cluster.join(config, &gossip),
                 peers.expire(),
                 files.follow(&cluster.counters, gauges, reloads, async || {}),
             );

@@ -120,6 +120,12 @@ impl Tunnel {
         }
     }
 
+    /// Returns whether the server has been sent a Close frame, and has neither answered nor hung up.
+    pub fn is_server_behind(&self) -> bool {
+        let server = &self.server;
+        server.is_cut_off && !server.has_ended && !server.frames.has_closed()
+    }
+
     /// Makes progress in both directions. Ready once both are finished.
     fn poll(&mut self, is_closing: bool, cx: &mut Context<'_>) -> Poll<()> {
         let Self { client, server } = self;

@@ -6,11 +6,11 @@ use std::time::Instant;
 
 use ringpost_testkit::client::is_timeout;
 use ringpost_testkit::raw_ws::ClientFrame;
-use ringpost_testkit::{TIMEOUT, holds_for, scaled};
+use ringpost_testkit::{Signal, TIMEOUT, holds_for, scaled, wait_until};
 use serde_json::json;
 
 use crate::proxies::{
-    DELAY, DELAY_FLAG, Proxies, SECOND, assert_echoes, assert_took, holder, holds,
+    DELAY, DELAY_FLAG, Proxies, SECOND, assert_echoes, assert_took, holder, holds, ring,
 };
 use crate::wire::{CHUNKED, EVENT_STREAM, EVENTS, SWITCH, UPGRADE, Wire};
 
@@ -308,4 +308,37 @@ fn a_released_key_is_closed_at_a_frame_boundary_and_reset_after_five_seconds() {
         [true; 4],
         "both ends of both WebSockets are reset"
     );
+}
+
+#[test]
+fn a_replacement_with_the_same_id_waits_until_the_handoff_is_over() {
+    let mut proxies = Proxies::reserve(3, &[DELAY_FLAG]);
+    let seeds = format!("{},{}", proxies.node(0).peer, proxies.node(1).peer);
+    for node in &mut proxies.cluster.nodes {
+        node.seeds.clone_from(&seeds);
+    }
+    proxies.cluster.start_in_order(&[0, 1]);
+    proxies.wait_ring(&[0, 1]);
+    let key = proxies.key_of(1);
+    let (_client, mut app) = proxies.tunnel((0, &key, 1));
+    proxies.cluster.signal(&[1], Signal::Terminate);
+    app.expect_close(true, 1012);
+    wait_until(scaled(TIMEOUT), "n1 sees n2 stopping", || {
+        ring(proxies.node(0)) == ["n1"]
+    });
+    proxies.cluster.nodes[2].id = "n2".to_owned();
+    proxies.cluster.nodes[2].start();
+    let mut waiting = proxies.request(0, &key);
+    wait_until(scaled(TIMEOUT), "the replacement is rejected", || {
+        let readiness = proxies.node(2).check_ready();
+        readiness.map_or_else(|reason| reason.contains("handing off"), |()| true)
+    });
+    let done = close(app, &[]);
+    let next = if waiting.response().body == "n1" {
+        0
+    } else {
+        2
+    };
+    proxies.assert_handed_off(next, &key, done);
+    proxies.node(2).wait_ready();
 }

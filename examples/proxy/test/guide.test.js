@@ -68,6 +68,7 @@ async function talk(t, ports) {
   assert.deepEqual(bob.received, [...texts, "news"].map((text) => `${alice.name}: ${text}`));
   assert.deepEqual(alice.received, [`${alice.name}: news`, "Could not reach nobody"]);
 
+  assert.ok((await fetch(`http://127.0.0.1:${ports[3001]}/healthz`)).ok);
   const forged = { method: "POST", headers: { "Ringpost-From": "n1" }, body: "*: forged" };
   assert.equal((await fetch(`http://127.0.0.1:${ports[7001]}/deliver`, forged)).status, 403);
 }

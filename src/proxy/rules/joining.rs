@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use ringpost_base::id::NodeId;
 use ringpost_cluster::membership::seeds::SeedReply;
-use ringpost_cluster::ring::view::{Member, MemberState, View};
+use ringpost_cluster::ring::view::{Member, MemberState, Standing, View};
 
 use super::holds::is_counted;
 
@@ -68,12 +68,17 @@ struct Address {
 pub struct Joining {
     /// The addresses of each seed, once it has been called.
     seeds: BTreeMap<String, Option<BTreeMap<String, Address>>>,
+    /// When this node first waited for another to be reached.
+    met_at: Option<Duration>,
 }
 
 impl Joining {
     pub fn new(seeds: &[String]) -> Self {
         let seeds = seeds.iter().map(|seed| (seed.clone(), None)).collect();
-        Self { seeds }
+        Self {
+            seeds,
+            met_at: None,
+        }
     }
 
     /// Records the latest reply from each address of a seed.
@@ -107,7 +112,7 @@ impl Joining {
     ///
     /// [`Holds::awaited`]: super::holds::Holds::awaited
     pub fn decide(
-        &self,
+        &mut self,
         now: Duration,
         view: &View,
         awaited: Option<&NodeId>,
@@ -120,6 +125,15 @@ impl Joining {
         } else {
             return Err(Obstacle::Searching);
         };
+        // Without a serving member that both must ask, two nodes have to count each other before
+        // either takes a key. One that cannot be reached must not block the other forever, though.
+        let has_witness = others(view).any(|it| it.standing == Standing::FULL);
+        if !has_witness
+            && let Some(unreached) = others(view).find(|it| !is_counted(it))
+            && now < *self.met_at.get_or_insert(now) + SILENCE
+        {
+            return Err(Obstacle::Unanswered(unreached.id.clone()));
+        }
         match awaited {
             None => Ok(entry),
             Some(_) if !view.me().is_some_and(is_counted) => Err(Obstacle::Unreached),
@@ -166,10 +180,8 @@ impl Joining {
         if !is_seed {
             return Err(Obstacle::NotASeed);
         }
-        // A sole seed gives a running cluster time to call it. Nodes that start together must count
-        // each other as members, unless one of them cannot be reached.
-        let have_met = !addresses.is_empty() && others(view).all(is_counted);
-        (have_met || now >= SILENCE)
+        // A sole seed gives a running cluster time to call it.
+        (!addresses.is_empty() || now >= SILENCE)
             .then_some(())
             .ok_or(Obstacle::Searching)
     }
@@ -183,8 +195,6 @@ fn others(view: &View) -> impl Iterator<Item = &Member> {
 
 #[cfg(test)]
 mod tests {
-    use ringpost_cluster::ring::view::Standing;
-
     use super::*;
     use crate::rules::fixture::{changed, healthy, id};
 
@@ -222,21 +232,21 @@ mod tests {
     }
 
     /// Returns the first second at which the node starts a ring.
-    fn starts_at(joining: &Joining, view: &View) -> Option<u64> {
+    fn starts_at(joining: &mut Joining, view: &View) -> Option<u64> {
         (0..100).find(|&it| joining.decide(at(it), view, None) == Ok(Entry::StartsRing))
     }
 
     #[test]
     fn a_seed_starts_a_ring_once_the_others_are_starting_or_have_been_silent() {
         let (alone, pair) = (met(&[]), met(&[STARTING]));
-        assert_eq!(starts_at(&called(&[]), &alone), Some(0));
-        assert_eq!(starts_at(&called(&[node(1)]), &pair), Some(10));
-        assert_eq!(starts_at(&called(&[node(1), node(2)]), &pair), Some(0));
-        let with_silent = called(&[node(1), node(2), SeedReply::Silent]);
-        assert_eq!(starts_at(&with_silent, &pair), Some(10));
+        assert_eq!(starts_at(&mut called(&[]), &alone), Some(0));
+        assert_eq!(starts_at(&mut called(&[node(1)]), &pair), Some(10));
+        assert_eq!(starts_at(&mut called(&[node(1), node(2)]), &pair), Some(0));
+        let mut with_silent = called(&[node(1), node(2), SeedReply::Silent]);
+        assert_eq!(starts_at(&mut with_silent, &pair), Some(10));
         let unreachable = met(&[Standing::NONE]);
         assert_eq!(
-            starts_at(&called(&[node(1), node(2)]), &unreachable),
+            starts_at(&mut called(&[node(1), node(2)]), &unreachable),
             Some(10)
         );
     }
@@ -244,32 +254,43 @@ mod tests {
     #[test]
     fn a_node_in_doubt_never_starts_a_ring() {
         let alone = met(&[]);
-        assert_eq!(starts_at(&called(&[SeedReply::Silent]), &alone), None);
-        assert_eq!(starts_at(&called(&[node(2)]), &met(&[STARTING])), None);
-        let timed_out = called(&[node(1), SeedReply::Unknown]);
-        assert_eq!(starts_at(&timed_out, &alone), None);
-        let uncalled = Joining::new(&["n1:7101".to_owned(), "other:7101".to_owned()]);
-        assert_eq!(starts_at(&uncalled, &alone), None);
+        assert_eq!(starts_at(&mut called(&[SeedReply::Silent]), &alone), None);
+        assert_eq!(starts_at(&mut called(&[node(2)]), &met(&[STARTING])), None);
+        let mut timed_out = called(&[node(1), SeedReply::Unknown]);
+        assert_eq!(starts_at(&mut timed_out, &alone), None);
+        let mut uncalled = Joining::new(&["n1:7101".to_owned(), "other:7101".to_owned()]);
+        assert_eq!(starts_at(&mut uncalled, &alone), None);
         let serving = met(&[Standing::FULL]);
         let lost = changed(&serving, 1, |member| member.state = MemberState::Down);
-        assert_eq!(starts_at(&called(&[node(1), node(2)]), &lost), None);
+        assert_eq!(starts_at(&mut called(&[node(1), node(2)]), &lost), None);
     }
 
     #[test]
     fn a_rejection_blocks_a_new_ring_until_its_seed_is_long_gone_but_not_a_join() {
         let mut joining = called(&[node(1), node(2), SeedReply::Rejected("no".into())]);
         let pair = met(&[STARTING]);
-        assert_eq!(starts_at(&joining, &pair), None);
+        assert_eq!(starts_at(&mut joining, &pair), None);
         let serving = met(&[Standing::FULL]);
         assert_eq!(joining.decide(at(1), &serving, None), Ok(Entry::Joins));
         joining.record(at(30), "s2", vec![("s2".into(), SeedReply::Silent)]);
-        assert_eq!(starts_at(&joining, &pair), Some(40));
+        assert_eq!(starts_at(&mut joining, &pair), Some(40));
+    }
+
+    #[test]
+    fn a_node_waits_for_the_only_serving_node_to_be_reached() {
+        let founder = met(&[Standing {
+            is_serving: true,
+            is_reached: false,
+        }]);
+        let mut joining = called(&[node(2)]);
+        let joins = |second: &u64| joining.decide(at(*second), &founder, None).is_ok();
+        assert_eq!((50..100).find(joins), Some(60));
     }
 
     #[test]
     fn a_node_joins_only_once_every_member_has_answered() {
-        let (joining, view) = (called(&[node(2)]), met(&[Standing::FULL]));
-        let decide = |view: &View| joining.decide(at(1), view, Some(&id(2)));
+        let (mut joining, view) = (called(&[node(2)]), met(&[Standing::FULL]));
+        let mut decide = |view: &View| joining.decide(at(1), view, Some(&id(2)));
         assert_eq!(decide(&view), Err(Obstacle::Unanswered(id(2))));
         let mut unreached = changed(&view, 0, |member| member.standing = Standing::NONE);
         unreached.accepted = true;

@@ -60,8 +60,10 @@ pub struct Answer {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Claim {
     Open,
-    /// The holder is releasing the key, or has been told to. It still keeps others from taking it.
-    Ending,
+    /// The key has another holder, so this one is being told to release it.
+    Evicted,
+    /// The holder is releasing the key. It still keeps others from taking it.
+    Released,
 }
 
 /// What is known about one other member.
@@ -90,17 +92,23 @@ impl Claimant {
             return Some(Scope::All { is_news });
         }
         let keys = Vec::from_iter(std::mem::take(&mut self.doubts));
-        let is_ending = |key: &Key| self.claims.get(key) == Some(&Claim::Ending);
-        let duplicates = keys.iter().copied().filter(is_ending).collect();
+        let duplicates = keys.iter().copied().filter(|&it| self.is_evicted(it));
+        let duplicates = duplicates.collect();
         (!keys.is_empty()).then_some(Scope::Keys { keys, duplicates })
+    }
+
+    fn is_evicted(&self, key: Key) -> bool {
+        self.claims.get(&key) == Some(&Claim::Evicted)
     }
 
     /// Replaces the claims in `scope` with an answer.
     fn update(&mut self, now: Duration, scope: &Scope, answer: &Answer) {
         // A member that has lost a conflict must not win it with an answer that was under way.
-        let previous = |key: &Key| *self.claims.get(key).unwrap_or(&Claim::Open);
-        let open = answer.open.iter().map(|key| (*key, previous(key)));
-        let released = answer.released.iter().map(|key| (*key, Claim::Ending));
+        let open = answer.open.iter().map(|&key| match self.claims.get(&key) {
+            Some(Claim::Evicted) => (key, Claim::Evicted),
+            _ => (key, Claim::Open),
+        });
+        let released = answer.released.iter().map(|&key| (key, Claim::Released));
         let claims: BTreeMap<_, _> = open.chain(released).collect();
         match scope {
             Scope::All { .. } => {
@@ -119,13 +127,14 @@ impl Claimant {
         }
     }
 
-    /// Has the member release a key, if it claims it. Returns whether that is news.
+    /// Has the member release a key, if it has it open. Returns whether that is news.
     fn evict(&mut self, key: Key) -> bool {
-        let Some(claim) = self.claims.get_mut(&key) else {
+        let claim = self.claims.get_mut(&key);
+        let Some(claim) = claim.filter(|claim| **claim != Claim::Released) else {
             return false;
         };
         self.doubts.insert(key);
-        std::mem::replace(claim, Claim::Ending) == Claim::Open
+        std::mem::replace(claim, Claim::Evicted) == Claim::Open
     }
 }
 
@@ -240,7 +249,7 @@ impl Claims {
     ///
     /// If this node is not one of them, the newest claim wins, since the others may be out of date.
     fn resolve(&mut self, claimant: &PeerId, key: Key, is_held: bool) -> bool {
-        let has_lost = is_held || self.members[claimant].claims[&key] == Claim::Ending;
+        let has_lost = is_held || self.members[claimant].is_evicted(key);
         let members = self.members.iter_mut();
         let losers = members.filter(|(id, _)| (*id == claimant) == has_lost);
         losers.fold(false, |is_news, (_, loser)| loser.evict(key) || is_news)

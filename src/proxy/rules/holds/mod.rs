@@ -47,6 +47,9 @@ use super::target::{Key, Refusal, is_stopping, owner};
 
 /// How long an idle key stays held, unless the handoff delay is longer or nothing is rebalanced.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a node keeps holds that are void because no peer can reach it. Nobody can ask it about
+/// them, so its keys would stay split. After a partition has healed, it is reached much sooner.
+const UNREACHED_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// When keys move.
 #[derive(Debug, Clone, Copy)]
@@ -80,6 +83,8 @@ pub struct Holds {
     tenures: Vec<Tenure>,
     table: Table,
     claims: Claims,
+    /// When to release everything, unless a peer reaches this node first.
+    give_up_at: Option<Duration>,
     rebalance: Option<Duration>,
     /// When to release each key that is held away from its owner, latest first.
     moves: Vec<(Duration, Key)>,
@@ -98,6 +103,7 @@ impl Holds {
             tenures: vec![Tenure::Foreign { since }; view.partitions.count().into()],
             table: Table::new(timing.handoff_delay, idle_timeout),
             claims: Claims::default(),
+            give_up_at: None,
             rebalance: timing.rebalance,
             moves: Vec::new(),
             salt,
@@ -116,6 +122,8 @@ impl Holds {
         if is_stopping(&self.view) && !is_stopping(&before) {
             self.release_all();
         }
+        let give_up_at = self.give_up_at.unwrap_or(now + UNREACHED_TIMEOUT);
+        self.give_up_at = (!self.is_member()).then_some(give_up_at);
         let membership = membership_digest(&self.view);
         // Others have taken keys in this node's partitions, which may never have changed owners here.
         let was_declared_down = self.view.rejoins != before.rejoins;
@@ -170,6 +178,9 @@ impl Holds {
 
     /// Releases the keys whose time to move has come, and drops the holds that have expired.
     pub fn tick(&mut self, now: Duration) {
+        if self.give_up_at.take_if(|at| *at <= now).is_some() {
+            self.release_all();
+        }
         while let Some((_, key)) = self.moves.pop_if(|(due, _)| *due <= now) {
             self.table.release(key);
         }
@@ -264,7 +275,9 @@ impl Holds {
                 keys.collect()
             }
             Scope::Keys { keys, duplicates } => {
-                duplicates.iter().for_each(|&key| self.table.release(key));
+                for &key in duplicates {
+                    self.table.release(key);
+                }
                 keys.clone()
             }
         };

@@ -185,6 +185,21 @@ fn an_owner_that_never_noticed_its_outage_keeps_its_keys_and_learns_of_new_ones(
 }
 
 #[test]
+fn a_release_that_is_long_over_does_not_count_against_a_new_hold() {
+    let (mut nodes, key) = stray(None);
+    nodes[0].release_all();
+    nodes[0].finish(at(59), key, true);
+    assert_eq!(nodes[0].take_released(), [key]);
+    // The owner hears of the release, and is then paused while n1 takes the key again.
+    settle(&mut nodes, at(60));
+    let paused = changed(&healthy(2), 1, |member| member.state = MemberState::Down);
+    nodes[0].set_view(at(70), seen_by(1, &paused));
+    nodes[0].accept(at(70), key, None).unwrap();
+    change(&mut nodes, at(80), &healthy(2));
+    assert_eq!(nodes[0].take_released(), []);
+}
+
+#[test]
 fn only_holders_are_asked_again_and_only_once_a_minute() {
     let (mut nodes, key) = stray(None);
     assert_eq!(settle(&mut nodes, at(59)), 0);
@@ -192,4 +207,17 @@ fn only_holders_are_asked_again_and_only_once_a_minute() {
     nodes[0].finish(at(60), key, false);
     assert_eq!(settle(&mut nodes, at(120)), 1);
     assert_eq!(settle(&mut nodes, at(1000)), 0);
+}
+
+#[test]
+fn a_node_that_stays_unreachable_releases_its_void_holds() {
+    let (mut nodes, key) = stray(None);
+    let unreached = changed(&healthy(2), 0, |member| member.standing.is_reached = false);
+    change(&mut nodes, at(1), &unreached);
+    change(&mut nodes, at(2), &healthy(2));
+    change(&mut nodes, at(10), &unreached);
+    nodes[0].tick(at(14));
+    assert_eq!(nodes[0].take_released(), []);
+    nodes[0].tick(at(15));
+    assert_eq!(nodes[0].take_released(), [key]);
 }
