@@ -52,17 +52,31 @@ pub struct ClientAddress {
     pub token: Option<Token>,
 }
 
+/// Returns the error message for a command that only works with `ringpost serve`.
+pub fn is_a_proxy(node: &Target) -> String {
+    format!(
+        "{node} is a proxy node, and this command needs `ringpost serve`. A proxy node supports only \
+         status, health and locate, all on its admin address"
+    )
+}
+
 /// Formats a request error. A 404, or a 401 when no credential was sent, is replaced by a hint
 /// about which flag to fix, because the node's own message is aimed at client developers.
 pub fn explain(error: &Error, has_credential: bool) -> String {
     const ADDRESS_HINT: &str = "returned 404 Not Found: locate, send and bench need the node's \
                                 client address (--listen), and other commands need its admin \
-                                address (--admin-listen). A proxy node supports only status, \
-                                health and locate, all on its admin address";
+                                address (--admin-listen)";
     const CREDENTIAL_HINT: &str = "returned 401 Unauthorized: pass a user token with --token or \
                                    RINGPOST_TOKEN, or, for the admin port, an API key with \
                                    --api-key-file";
     match error {
+        // A proxy node starts each of its own errors with this prefix.
+        Error::Rejected {
+            node,
+            status: 404,
+            response,
+            ..
+        } if response.contains(": ringpost: ") => is_a_proxy(node),
         Error::Rejected { node, status, .. } if *status == 404 => format!("{node} {ADDRESS_HINT}"),
         Error::Rejected { node, status, .. } if *status == 401 && !has_credential => {
             format!("{node} {CREDENTIAL_HINT}")

@@ -9,14 +9,14 @@ use serde_json::Value;
 use super::args::{AdminQuery, ArchiveArgs};
 use super::outcome::CommandResult;
 use super::output::{print, printable};
-use super::request::{Attempt, attempt, get_admin, parse_json, text};
+use super::request::{Attempt, attempt, get_serve_cluster, parse_json, text};
 
 pub async fn run(ArchiveArgs { query, accept_loss }: ArchiveArgs) -> CommandResult {
     if accept_loss {
         return accept(&query).await;
     }
     let node = query.server.node();
-    let cluster = parse_json(&node, &get_admin(&query, "/v1/cluster").await?)?;
+    let cluster = get_serve_cluster(&query).await?;
     let archive = &cluster["archive"];
     if archive.is_null() {
         return Err(format!("{node} has no archive: start it with --archive").into());

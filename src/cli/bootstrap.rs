@@ -9,7 +9,7 @@ use hyper::Request;
 use super::args::BootstrapArgs;
 use super::outcome::CommandResult;
 use super::output::{print, printable};
-use super::request::{Attempt, attempt, get_admin, parse_json};
+use super::request::{Attempt, attempt, get_serve_cluster, parse_json};
 
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -19,7 +19,7 @@ pub async fn run(args: BootstrapArgs) -> CommandResult {
     let query = args.query;
     let path = format!("/v1/cluster/bootstrap?from_archive={}", args.from_archive);
     let node = query.server.node();
-    let before = parse_json(&node, &get_admin(&query, "/v1/cluster").await?)?;
+    let before = get_serve_cluster(&query).await?;
     let deadline = Instant::now() + TIMEOUT;
     loop {
         let last_error = match attempt(&query, Request::post(&path)).await? {

@@ -1,11 +1,11 @@
 //! The process-level state behind `GET /v1/config` and `PUT /v1/log-filter`.
 //!
-//! The server crate does not parse settings or own the logger, so `ringpost serve` exposes them to
-//! the node through [`Controls`].
+//! A node does not parse settings or own the logger, so `ringpost serve` and `ringpost proxy` expose
+//! them to it through [`Controls`].
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use ringpost_engine::router::ProcessControls;
+use ringpost_net::runtime::controls::ProcessControls;
 use serde_json::{Map, Value};
 use tracing_subscriber::filter::LevelFilter;
 

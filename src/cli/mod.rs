@@ -23,6 +23,7 @@ mod outcome;
 pub mod output;
 mod process;
 mod proxy;
+mod proxy_status;
 mod remove;
 mod request;
 mod serve;

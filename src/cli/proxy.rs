@@ -6,6 +6,7 @@ use ringpost_net::credentials::check_certificates;
 use ringpost_proxy::{ProxyConfig, ProxyNode};
 
 use super::args::ProxyArgs;
+use super::controls::Controls;
 use super::outcome::{CommandResult, rejected};
 use super::process::{self, Signals, Supervised};
 use super::settings::Settings;
@@ -24,8 +25,8 @@ pub async fn run(args: ProxyArgs, settings: &Settings) -> CommandResult {
     }
     // Each client's connection is paired with one to the app or to a peer.
     let sockets = node.limits.connections_max.saturating_mul(2);
-    process::prepare(node, settings, args.process.log_format, sockets)?;
-    let start = async { ProxyNode::start(config) };
+    let log = process::prepare(node, settings, args.process.log_format, sockets)?;
+    let start = async { ProxyNode::start(config, Controls::new(settings, log)) };
     process::supervise(start, signals, |node| process::announce(node.ready())).await
 }
 

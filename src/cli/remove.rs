@@ -16,7 +16,7 @@ use tokio::time::sleep;
 use super::args::RemoveArgs;
 use super::outcome::{CommandResult, Failure, rejected};
 use super::output::print;
-use super::request::{Attempt, attempt, get_admin, parse_json};
+use super::request::{Attempt, attempt, get_serve_cluster, parse_json};
 
 /// Delay between rounds of requests.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -40,8 +40,7 @@ pub async fn run(args: RemoveArgs) -> CommandResult {
             "only --force and --accept-loss accept several members, and not with --and-higher",
         ));
     }
-    let cluster = get_admin(&args.query, "/v1/cluster").await?;
-    let cluster = parse_json(&args.query.server.node(), &cluster)?;
+    let cluster = get_serve_cluster(&args.query).await?;
     if args.and_higher {
         let first = &args.members[0];
         let found = numbered_from(&args.members[0], &cluster)?;

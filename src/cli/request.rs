@@ -15,7 +15,7 @@ use serde_json::Value;
 use serde_json::value::{RawValue, to_raw_value};
 use tokio::time::timeout;
 
-use super::address::explain;
+use super::address::{explain, is_a_proxy};
 use super::args::{AdminQuery, HealthArgs, LocateArgs, SendArgs};
 use super::outcome::Failure;
 use super::outcome::{CommandResult, rejected};
@@ -90,6 +90,16 @@ pub async fn show(
 pub async fn get_admin(query: &AdminQuery, path: &str) -> Result<String, Failure> {
     let key = query.api_key_file.as_deref().map(authorization);
     get(&query.server.node(), path, key.transpose()?, query.timeout).await
+}
+
+/// Returns `/v1/cluster`, for a command that cannot work with a proxy node.
+pub async fn get_serve_cluster(query: &AdminQuery) -> Result<Value, Failure> {
+    let node = query.server.node();
+    let cluster = parse_json(&node, &get_admin(query, "/v1/cluster").await?)?;
+    if cluster["mode"] == "proxy" {
+        return Err(is_a_proxy(&node).into());
+    }
+    Ok(cluster)
 }
 
 /// The outcome of a request that either succeeded or is worth retrying.

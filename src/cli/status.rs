@@ -9,11 +9,11 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use serde_json::Value;
 
-use super::archive;
 use super::args::StatusArgs;
 use super::outcome::CommandResult;
 use super::output::{print, printable, table};
 use super::request::{get_admin, parse_from_node, text};
+use super::{archive, proxy_status};
 
 /// Prints one node's view of the cluster.
 pub async fn run(args: StatusArgs) -> CommandResult {
@@ -33,7 +33,7 @@ fn members_table<const N: usize>(columns: [&str; N], members: &[Value]) -> Strin
     let cell = |column, value: &Value| match (column, value) {
         ("draining" | "in_ring", Value::Bool(true)) => "yes".to_owned(),
         ("draining" | "in_ring", _) => "no".to_owned(),
-        ("zone", Value::Null) => "-".to_owned(),
+        ("zone" | "holds", Value::Null) => "-".to_owned(),
         ("share", share) => format!("{:.1}%", 100.0 * share.as_f64().unwrap_or_default()),
         _ => text(value),
     };
@@ -219,23 +219,6 @@ fn advice(cluster: &Value, address: &str) -> Vec<String> {
     )
 }
 
-/// Returns the lines about proxy nodes that have not joined.
-fn joining(cluster: &Value) -> Vec<String> {
-    let live = items(&cluster["members"]).filter(|member| member["state"] != "down");
-    let members = live.filter_map(|member| {
-        let id = text(&member["id"]);
-        if member["reached"] == false {
-            let peer = text(&member["peer"]);
-            Some(format!("unreached no peer has reached {id} at {peer}"))
-        } else {
-            (member["serving"] == false).then(|| format!("starting  {id} is not serving yet"))
-        }
-    });
-    let own = cluster["not_ready"].as_str();
-    let own = own.map(|reason| format!("ready     no: {reason}"));
-    own.into_iter().chain(members).collect()
-}
-
 /// Formats the response from `GET /v1/cluster`, which was fetched from the admin port `address`.
 fn render(cluster: &Value, address: &str) -> String {
     const COLUMNS: [&str; 9] = [
@@ -249,8 +232,8 @@ fn render(cluster: &Value, address: &str) -> String {
         "peer",
         "zone",
     ];
-    const PROXY_COLUMNS: [&str; 8] = [
-        "id", "state", "app", "in_ring", "weight", "share", "url", "peer",
+    const PROXY_COLUMNS: [&str; 9] = [
+        "id", "state", "app", "in_ring", "holds", "weight", "share", "url", "peer",
     ];
     let is_proxy = cluster["mode"] == "proxy";
     let list = |name: &str| cluster[name].as_array().cloned().unwrap_or_default();
@@ -281,7 +264,11 @@ fn render(cluster: &Value, address: &str) -> String {
     let caveat = "note      a two-node cluster accepts no writes while either node is down";
     let lines = id
         .into_iter()
-        .chain(joining(cluster))
+        .chain(
+            is_proxy
+                .then(|| proxy_status::findings(cluster))
+                .unwrap_or_default(),
+        )
         .chain(incidents(cluster))
         .chain(availability(cluster))
         .chain(advice(cluster, address))

@@ -8,10 +8,11 @@ use std::time::Duration;
 use hyper::HeaderMap;
 use hyper::header::USER_AGENT;
 use ringpost_base::limits::admission::{Admission, AdmissionVerdict, Limit};
+use ringpost_base::util::forwarded;
 use ringpost_base::util::lock::locked;
 use ringpost_base::util::networks::is_in;
 use ringpost_protocol::inspect::{ClientInfo, truncate};
-use ringpost_protocol::websocket::handshake::{HandshakeError, forwarded};
+use ringpost_protocol::websocket::handshake::HandshakeError;
 
 use super::server::Server;
 

@@ -7,7 +7,7 @@ use std::io::ErrorKind;
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard};
 use std::time::Duration;
 
-use ringpost_base::id::Generation;
+use ringpost_base::id::{Generation, Quoted};
 use ringpost_base::metrics::counters::Counters;
 use ringpost_base::util::lock::locked;
 use ringpost_cluster::membership::Input;
@@ -23,11 +23,12 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::TaskTracker;
 use tonic::Status;
 use tracing::{info, warn};
-use xxhash_rust::xxh3::xxh3_64;
 
 use crate::config::ProxyConfig;
+use crate::error::with_sources;
 use crate::holder::Holder;
-use crate::peers::Peers;
+use crate::metrics::Metrics;
+use crate::peers::{Call, Peers};
 use crate::rules::health::{Health, Refusals};
 use crate::rules::holds::{Ask, Holds};
 use crate::rules::joining::{Entry, Joining, Obstacle};
@@ -53,31 +54,37 @@ pub struct Cluster {
     /// Tracks what a stopping node waits for: client connections, responses and WebSockets.
     pub in_progress: TaskTracker,
     pub counters: Arc<Counters>,
+    pub metrics: Arc<Metrics>,
     slowdown: Slowdown,
     failed_seeds: Mutex<FailedSeeds>,
     joining: Mutex<Joining>,
     started_at: Instant,
     /// Set once the result of the app's first check is on its way to gossip.
     has_checked_app: SetOnce<()>,
-    /// A hash of `--key`.
-    key_sources: u64,
+    /// Why the app failed its last check, if it did.
+    app_error: Mutex<Option<String>>,
+    /// The value of `--key`, in its canonical spelling.
+    pub key_sources: String,
     key_mismatch_log: Mutex<LogThrottle>,
 }
 
 impl Cluster {
     pub fn new(config: &ProxyConfig, view: Arc<View>) -> Self {
+        let key_sources = config.keys.iter().map(ToString::to_string);
         let holds = Holds::new(Arc::clone(&view), config.timing, rand::random());
         Self {
             views: watch::Sender::new(view),
             holder: Holder::new(holds),
             in_progress: TaskTracker::new(),
             counters: Arc::default(),
+            metrics: Arc::default(),
             slowdown: Slowdown::default(),
             failed_seeds: Mutex::default(),
             joining: Mutex::new(Joining::new(&config.node.seeds)),
             started_at: Instant::now(),
             has_checked_app: SetOnce::new(),
-            key_sources: xxh3_64(format!("{:?}", config.keys).as_bytes()),
+            app_error: Mutex::default(),
+            key_sources: key_sources.collect::<Vec<_>>().join(","),
             key_mismatch_log: Mutex::default(),
         }
     }
@@ -113,10 +120,13 @@ impl Cluster {
     /// Runs the timers of this node's holds, and sends their questions. Never returns.
     pub async fn tend_holds(self: &Arc<Self>, peers: &Arc<Peers>, tasks: &Tasks) {
         loop {
-            let (asks, view) = self.holder.with(|holds, now| {
-                holds.tick(now);
-                (holds.take_asks(now), Arc::clone(holds.view()))
+            let (keys, asks, view) = self.holder.with(|holds, now| {
+                let keys = holds.tick(now);
+                (keys, holds.take_asks(now), Arc::clone(holds.view()))
             });
+            if keys > 0 {
+                info!(node = %view.me, keys, "moving keys to their owners");
+            }
             for ask in asks {
                 let (this, peers, view) = (Arc::clone(self), Arc::clone(peers), Arc::clone(&view));
                 tasks.spawn(async move { this.ask(&peers, &view, ask).await });
@@ -128,7 +138,11 @@ impl Cluster {
     async fn ask(&self, peers: &Peers, view: &View, ask: Ask) {
         let (node, peer) = (&view.me, &ask.to.node);
         let member = view.member(peer).expect("only members are asked");
-        let answer = timeout(ASK_TIMEOUT, peers.ask(member, &ask.question)).await;
+        let answer = timeout(
+            ASK_TIMEOUT,
+            peers.exchange(member, &Call::Ask, &ask.question),
+        )
+        .await;
         let answer = answer.unwrap_or_else(|elapsed| Err(elapsed.into()));
         let answer = answer.unwrap_or_else(|error| {
             tracing::debug!(%node, %peer, %error, "cannot ask a peer which keys it holds");
@@ -138,9 +152,14 @@ impl Cluster {
         let keys = holder.with(|holds, now| holds.on_answer(now, &ask, answer));
         holder.has_questions.notify_one();
         if keys > 0 {
+            self.metrics.counts.split_keys.inc_by(keys as u64);
             warn!(%node, %peer, keys,
                 "keys were on two instances, after a pause or a network partition: closing one copy");
         }
+    }
+
+    pub fn app_error(&self) -> Option<String> {
+        locked(&self.app_error).clone()
     }
 
     fn standing(&self) -> Standing {
@@ -211,15 +230,17 @@ impl Cluster {
             }
             let kind = error.as_ref().map(std::io::Error::kind);
             if refusals.record(kind == Some(ErrorKind::ConnectionRefused), origin.elapsed()) {
-                self.holder.with(|holds, _| holds.release_all());
+                let keys = self.holder.with(|holds, _| holds.release_all());
+                if keys > 0 {
+                    warn!(node = %config.node.id, keys,
+                        "moving all keys away, because the app refuses connections");
+                }
             }
+            let reason = error.as_ref().map(|error| with_sources(error));
+            locked(&self.app_error).clone_from(&reason);
             let state = health.record(error.is_none() || is_full, started, origin.elapsed());
             if announced.replace(state) != Some(state) {
-                log_app_state(
-                    config,
-                    state,
-                    error.map(|error| error.to_string()).as_deref(),
-                );
+                log_app_state(config, state, reason.as_deref());
                 // Fails only if the node has stopped.
                 let _ = gossip.send(Command::Input(Input::App(state))).await;
                 let _ = self.has_checked_app.set(());
@@ -281,7 +302,7 @@ impl Host for Cluster {
     }
 
     fn describe(&self, caller: &mut Caller) {
-        caller.key_sources = self.key_sources;
+        caller.key_sources.clone_from(&self.key_sources);
     }
 
     fn admit(&self, _: &PeerGate, peer: &Candidate<'_>) -> Result<(), Status> {
@@ -300,7 +321,8 @@ impl Host for Cluster {
         if peer.caller.key_sources != self.key_sources
             && locked(&self.key_mismatch_log).allow().is_some()
         {
-            warn!(node = %self.view().me, peer = %peer.id.node,
+            warn!(node = %self.view().me, peer = %id, ours = self.key_sources,
+                theirs = %Quoted::new(&peer.caller.key_sources),
                 "a peer has a different --key, so a user or room can end up on two instances");
         }
         Ok(())

@@ -1,10 +1,11 @@
 //! Serves an incoming HTTP/1.1 connection, on any of the three ports.
 //!
-//! hyper parses each request, and each is routed by itself. Raw bytes pass only once the app has
+//! hyper parses each request, and each is routed independently. Raw bytes pass only once the app has
 //! answered a WebSocket handshake with 101, when the connection becomes a [`Tunnel`].
 
 use std::convert::Infallible;
 use std::future::poll_fn;
+use std::net::IpAddr;
 use std::pin::pin;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
@@ -13,10 +14,12 @@ use std::task::{Poll, ready};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, OptionFuture};
+use http_body_util::BodyExt as _;
 use hyper::Request;
 use hyper::body::Incoming;
 use hyper::header::UPGRADE;
+use hyper::http::request::Parts;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -26,25 +29,24 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use crate::error::Error;
+use crate::error_log::Summary;
 use crate::forward::{Forwarder, Reply};
-use crate::rules::headers::wants_event_stream;
-use crate::rules::target::is_stopping;
+use crate::rules::headers::{KEY, encode_key, wants_event_stream};
+use crate::rules::target::{Key, is_stopping};
 use crate::socket::{Lent, Socket};
 use crate::tunnel::{GRACE, Tunnel, Upgraded};
 
-/// How long a connection may wait for a further request. Load balancers commonly give up on theirs
-/// after 60 s, and must be the first to do so. nginx has the same default.
+/// How long a connection may wait for a further request. nginx has the same default.
 const KEEP_ALIVE: Duration = Duration::from_secs(75);
 /// How often to look for a connection that is stuck in a way that wakes nobody.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Responds to the requests of one connection. It is dropped when that connection closes.
 pub trait Handler: Send + Sync {
-    /// Canceling `reset` resets the connection.
     fn handle<'a>(
         &'a self,
         request: Request<Incoming>,
-        reset: &'a CancellationToken,
+        exchange: &'a mut Exchange<'_>,
     ) -> BoxFuture<'a, Result<Reply, Error>>;
 
     /// Returns whether the connection must be reset, because it is holding up a release.
@@ -53,10 +55,47 @@ pub trait Handler: Send + Sync {
     }
 }
 
+/// One request's handle on its connection, and on the log.
+pub struct Exchange<'a> {
+    pub summary: Summary,
+    /// Canceling this resets the connection.
+    pub reset: &'a CancellationToken,
+}
+
+impl Exchange<'_> {
+    /// Takes a prepared request from its entry node to the app that has this key, or to any app.
+    pub async fn forward(
+        &mut self,
+        node: &Arc<Forwarder>,
+        mut head: Parts,
+        body: Incoming,
+        key: Option<&[u8]>,
+    ) -> Result<Reply, Error> {
+        self.summary.key = key.map(encode_key);
+        head.headers
+            .extend(self.summary.key.clone().map(|it| (KEY, it)));
+        let key = key.map(|key| Key::new(&node.cluster.view(), key));
+        let started = Instant::now();
+        let result = match node.route(key).await {
+            Ok(route) => {
+                let request = Request::from_parts(head, body.boxed());
+                node.send(route, request, self.reset).await
+            }
+            Err(error) => Err(error),
+        };
+        let durations = &node.cluster.metrics.request_durations;
+        durations.record(started.elapsed());
+        result
+    }
+}
+
 /// How a port treats its connections.
 pub struct Policy {
-    /// When the head of the first request must have arrived.
-    pub deadline: Instant,
+    /// The address of the other end, unless it is a peer.
+    pub client: Option<IpAddr>,
+    /// When the head of the first request must have arrived. If `None`, the connection may be idle
+    /// for any time.
+    pub deadline: Option<Instant>,
     pub header_bytes_max: usize,
     pub headers_max: usize,
     /// Whether a stopping node closes the connection after its current request.
@@ -73,20 +112,37 @@ pub async fn serve(
     let (socket, upgrade) = (Mutex::new(socket), Mutex::new(None));
     let (has_request, reset) = (CancellationToken::new(), CancellationToken::new());
     let is_handshake = AtomicBool::new(false);
+    let summarize = |line| Summary {
+        line,
+        key: None,
+        client: policy.client,
+    };
     let service = service_fn(|request: Request<Incoming>| {
         has_request.cancel();
         is_handshake.store(request.headers().contains_key(UPGRADE), Relaxed);
-        let wants_events = wants_event_stream(&request);
-        let upgrade = &upgrade;
-        handler.handle(request, &reset).map(move |result| {
-            let reply = result.unwrap_or_else(|error| error.into_response(wants_events).into());
+        let (wants_events, version) = (wants_event_stream(&request), request.version());
+        let mut exchange = Exchange {
+            summary: summarize(Some((request.method().clone(), request.uri().clone()))),
+            reset: &reset,
+        };
+        let (handler, upgrade) = (&handler, &upgrade);
+        Box::pin(async move {
+            let result = handler.handle(request, &mut exchange).await;
+            let mut reply = result.unwrap_or_else(|error| {
+                node.errors.record(&exchange.summary, &error);
+                error.to_response(wants_events).into()
+            });
+            if reply.upgrade.is_some() {
+                // Otherwise, hyper can replace `Connection: Upgrade` for an HTTP/1.0 client.
+                *reply.response.version_mut() = version;
+            }
             *locked(upgrade) = reply.upgrade;
             Ok::<_, Infallible>(reply.response)
         })
     });
     let mut connection = http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(KEEP_ALIVE)
+        .header_read_timeout(policy.deadline.map(|_| KEEP_ALIVE))
         .max_header_size(policy.header_bytes_max)
         .max_buf_size(policy.header_bytes_max)
         .max_headers(policy.headers_max)
@@ -95,7 +151,10 @@ pub async fn serve(
         .serve_connection(TokioIo::new(Lent(&socket)), service);
 
     let mut stopping = pin!(node.cluster.until(is_stopping).fuse());
-    let mut first_request = pin!(timeout_at(policy.deadline, has_request.cancelled()).fuse());
+    let first_request = policy
+        .deadline
+        .map(|at| timeout_at(at, has_request.cancelled()));
+    let mut first_request = pin!(OptionFuture::from(first_request).fuse());
     let is_intact = loop {
         tokio::select! {
             result = poll_fn(|cx| {
@@ -104,8 +163,15 @@ pub async fn serve(
                 let is_upgraded = locked(&upgrade).is_some();
                 if is_upgraded { Poll::Ready(Ok(())) } else { connection.poll_unpin(cx) }
             }) => {
+                let Err(error) = result else { break true };
                 // hyper has already responded to a request that it could not parse.
-                break result.err().is_none_or(|error| error.is_parse() || error.is_timeout());
+                if error.is_parse_too_large() {
+                    node.errors.record(&summarize(None), &Error::HeadTooLarge);
+                } else if error.is_parse() {
+                    let error = Error::BadRequest("the request is not valid HTTP/1.1");
+                    node.errors.record(&summarize(None), &error);
+                }
+                break error.is_parse() || error.is_timeout();
             }
             // hyper would add `Connection: close` to a 101, which some clients reject. A handshake
             // ends the connection soon anyway, or else the node's exit does.
@@ -122,7 +188,7 @@ pub async fn serve(
                     break false;
                 }
             }
-            Err(_) = &mut first_request => return,
+            Some(Err(_)) = &mut first_request => return,
             () = reset.cancelled() => break false,
         }
     };

@@ -7,6 +7,7 @@ use hyper::header::{
     CACHE_CONTROL, CONNECTION, CONTENT_TYPE, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE,
 };
 use hyper::{Response, StatusCode};
+use ringpost_base::id::NodeId;
 use ringpost_base::limits::admission::Limit;
 
 use crate::rules::headers::EVENT_STREAM;
@@ -15,62 +16,103 @@ use crate::rules::headers::EVENT_STREAM;
 pub type Body = BoxBody<Bytes, hyper::Error>;
 
 /// Why a request got no response from an app. Unless it is [`Self::Failed`], no app has seen it.
+///
+/// The message goes to the client. A [`Cause`] names nodes and addresses, so it goes only to the log.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("{0}")]
     BadRequest(&'static str),
+    #[error("the request's head exceeds --max-header-bytes, or has too many lines")]
+    HeadTooLarge,
     #[error("an API key from --api-keys-file is required: send \"Authorization: Bearer KEY\"")]
     Unauthorized,
     #[error("{0}")]
     Forbidden(&'static str),
     #[error(
-        "this is the admin port: it serves /v1/keys/KEY/PATH, /v1/all/PATH, /v1/cluster, /locate, \
-         /metrics, /healthz and /readyz"
+        "this is a proxy node, whose admin port serves only /v1/keys/KEY/PATH, /v1/all/PATH, \
+         /v1/cluster, /v1/log-filter, /locate, /metrics, /healthz and /readyz"
     )]
     NotFound,
     #[error("the body has more than {0} bytes")]
     TooLarge(usize),
+    #[error("the Content-Type must be application/json")]
+    NotJson,
     #[error("this node has too many connections (--max-connections)")]
     NodeFull,
     #[error(
-        "too many connections from this address; if it is a load balancer, add it to \
-         --trusted-proxies"
+        "too many connections from this address (--max-connections-per-address); if it is a load \
+         balancer, add it to --trusted-proxies"
     )]
     AddressOverLimit,
+    #[error(
+        "too many new connections from this address (--handshake-rate); if it is a load balancer, \
+         add it to --trusted-proxies"
+    )]
+    AddressOverRate,
     #[error("no app is available, and none has seen this request: try again")]
-    Unavailable,
-    #[error("the node for this key holds too many keys, and no app has seen this request")]
-    TooManyKeys,
+    Unavailable(Cause),
     /// The app may have acted on the request, so only its sender can decide to repeat it.
     #[error("the app may have seen this request, but {0}")]
-    Failed(&'static str),
+    Failed(&'static str, Cause),
+}
+
+/// What went wrong, and on the way to which node's app.
+#[derive(Debug, Clone)]
+pub struct Cause {
+    pub node: NodeId,
+    pub reason: String,
+}
+
+impl Cause {
+    pub fn new(node: &NodeId, reason: impl std::fmt::Display) -> Self {
+        let (node, reason) = (node.clone(), reason.to_string());
+        Self { node, reason }
+    }
+}
+
+/// Formats an error with its sources, which is where hyper keeps the details.
+pub fn with_sources(error: &dyn std::error::Error) -> String {
+    let chain = std::iter::successors(Some(error), |error| error.source());
+    let messages: Vec<_> = chain.map(ToString::to_string).collect();
+    messages.join(": ")
 }
 
 impl From<Limit> for Error {
     fn from(limit: Limit) -> Self {
         match limit {
             Limit::Node => Self::NodeFull,
-            Limit::Address | Limit::Rate => Self::AddressOverLimit,
+            Limit::Address => Self::AddressOverLimit,
+            Limit::Rate => Self::AddressOverRate,
         }
     }
 }
 
 impl Error {
+    pub fn status(&self) -> StatusCode {
+        match self {
+            Self::BadRequest(_) => StatusCode::BAD_REQUEST,
+            Self::HeadTooLarge => StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
+            Self::Unauthorized => StatusCode::UNAUTHORIZED,
+            Self::Forbidden(_) => StatusCode::FORBIDDEN,
+            Self::NotFound => StatusCode::NOT_FOUND,
+            Self::TooLarge(_) => StatusCode::PAYLOAD_TOO_LARGE,
+            Self::NotJson => StatusCode::UNSUPPORTED_MEDIA_TYPE,
+            Self::AddressOverLimit | Self::AddressOverRate => StatusCode::TOO_MANY_REQUESTS,
+            Self::NodeFull | Self::Unavailable(_) => StatusCode::SERVICE_UNAVAILABLE,
+            Self::Failed(..) => StatusCode::BAD_GATEWAY,
+        }
+    }
+
+    pub fn cause(&self) -> Option<&Cause> {
+        match self {
+            Self::Unavailable(cause) | Self::Failed(_, cause) => Some(cause),
+            _ => None,
+        }
+    }
+
     /// Returns the response to a request, which may have been for an event stream.
-    pub fn into_response(self, wants_event_stream: bool) -> Response<Body> {
-        let (status, header) = match self {
-            Self::BadRequest(_) => (StatusCode::BAD_REQUEST, None),
-            Self::Unauthorized => (StatusCode::UNAUTHORIZED, Some((WWW_AUTHENTICATE, "Bearer"))),
-            Self::Forbidden(_) => (StatusCode::FORBIDDEN, None),
-            Self::NotFound => (StatusCode::NOT_FOUND, None),
-            Self::TooLarge(_) => (StatusCode::PAYLOAD_TOO_LARGE, None),
-            Self::NodeFull => (StatusCode::SERVICE_UNAVAILABLE, Some((CONNECTION, "close"))),
-            Self::AddressOverLimit => (StatusCode::TOO_MANY_REQUESTS, Some((CONNECTION, "close"))),
-            Self::Unavailable | Self::TooManyKeys => {
-                (StatusCode::SERVICE_UNAVAILABLE, Some((RETRY_AFTER, "1")))
-            }
-            Self::Failed(_) => (StatusCode::BAD_GATEWAY, None),
-        };
+    pub fn to_response(&self, wants_event_stream: bool) -> Response<Body> {
+        let status = self.status();
         // The prefix tells our errors from the app's.
         let mut response = if wants_event_stream && status.is_server_error() {
             // A browser reconnects after a stream that holds only a comment, but never after an
@@ -83,8 +125,16 @@ impl Error {
         } else {
             text(status, format!("ringpost: {self}\n"))
         };
-        let header = header.map(|(name, value)| (name, HeaderValue::from_static(value)));
-        response.headers_mut().extend(header);
+        let (name, value) = match self {
+            Self::Unauthorized => (WWW_AUTHENTICATE, "Bearer"),
+            Self::NodeFull | Self::AddressOverLimit | Self::AddressOverRate => {
+                (CONNECTION, "close")
+            }
+            Self::Unavailable(_) => (RETRY_AFTER, "1"),
+            _ => return response,
+        };
+        let value = HeaderValue::from_static(value);
+        response.headers_mut().insert(name, value);
         response
     }
 }
@@ -95,8 +145,25 @@ pub fn full(bytes: impl Into<Bytes>) -> Body {
         .boxed()
 }
 
+/// Returns a body that keeps `value` until it is dropped.
+pub fn owning<B>(body: B, value: impl Send + Sync + 'static) -> Body
+where
+    B: hyper::body::Body<Data = Bytes, Error = hyper::Error> + Send + Sync + 'static,
+{
+    // Unlike `map_frame`, `map_err` preserves the body's size hint.
+    let body = body.map_err(move |error| {
+        let _owned_by_the_body = &value;
+        error
+    });
+    body.boxed()
+}
+
 pub fn text(status: StatusCode, text: impl Into<Bytes>) -> Response<Body> {
     respond(status, "text/plain; charset=utf-8", text)
+}
+
+pub fn json(value: &serde_json::Value) -> Response<Body> {
+    respond(StatusCode::OK, "application/json", value.to_string())
 }
 
 pub fn respond(status: StatusCode, kind: &'static str, body: impl Into<Bytes>) -> Response<Body> {

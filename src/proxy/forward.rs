@@ -8,15 +8,15 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
-use http_body_util::{BodyExt as _, BodyStream, StreamBody};
+use http_body_util::{BodyStream, StreamBody};
 use hyper::body::Incoming;
 use hyper::header::{CONNECTION, HeaderValue, UPGRADE};
 use hyper::{Request, Response, StatusCode};
 use ringpost_base::id::NodeId;
 use ringpost_base::metrics::gauges::Gauges;
-use ringpost_base::metrics::proxy::ProxyMetrics;
 use ringpost_base::util::lock::locked;
 use ringpost_cluster::ring::view::{Member, PeerId, View};
+use ringpost_net::runtime::controls::ProcessControls;
 use ringpost_net::runtime::log_throttle::LogThrottle;
 use ringpost_net::runtime::tasks::Tasks;
 use tokio::sync::oneshot;
@@ -25,7 +25,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::cluster::Cluster;
 use crate::config::ProxyConfig;
-use crate::error::{Body, Error, full};
+use crate::error::{Body, Cause, Error, full, owning, with_sources};
+use crate::error_log::ErrorLog;
 use crate::holder::Hold;
 use crate::lease::Lease;
 use crate::peers::{Call, Peers};
@@ -40,7 +41,8 @@ pub struct Forwarder {
     pub config: ProxyConfig,
     pub cluster: Arc<Cluster>,
     pub peers: Arc<Peers>,
-    pub metrics: ProxyMetrics,
+    pub errors: ErrorLog,
+    pub controls: Box<dyn ProcessControls>,
     pub gauges: Arc<Gauges>,
     pub tasks: Tasks,
     pub slow_app_log: Mutex<LogThrottle>,
@@ -71,15 +73,17 @@ impl Forwarder {
     pub async fn route(&self, key: Option<Key>) -> Result<Route, Error> {
         self.search(|view, node, referrer| async move {
             if let Some(key) = key {
-                let member = view.member(&node).ok_or(Refusal::NotNow)?;
+                let member = view.member(&node).ok_or_else(is_down)?;
                 return self.offer(member, Target::Key(key), referrer).await;
             }
+            let mut first_refusal = None;
             for member in any_members(&view) {
-                if let Ok(route) = self.offer(member, Target::Any, None).await {
-                    return Ok(route);
-                }
+                match self.offer(member, Target::Any, None).await {
+                    Ok(route) => return Ok(route),
+                    Err(refusal) => first_refusal.get_or_insert(refusal),
+                };
             }
-            Err(Refusal::NotNow)
+            Err(first_refusal.unwrap_or_else(is_down))
         })
         .await
     }
@@ -87,7 +91,7 @@ impl Forwarder {
     /// Finds the member that would get a request with this key, without creating a hold.
     pub async fn locate(&self, key: Key) -> Result<Member, Error> {
         self.search(|view, node, referrer| async move {
-            let member = view.member(&node).ok_or(Refusal::NotNow)?;
+            let member = view.member(&node).ok_or_else(is_down)?;
             if node == view.me {
                 self.cluster.holder.locate(key, referrer.as_ref())?;
             } else {
@@ -111,7 +115,9 @@ impl Forwarder {
             sleep(GRACE).await;
         });
         let mut pause = None;
-        let error = loop {
+        // Why the last round ended.
+        let mut cause = None;
+        loop {
             let deadline = started + search.timeout;
             let step = async {
                 if let Some(pause) = pause.take() {
@@ -123,17 +129,24 @@ impl Forwarder {
             let result = tokio::select! {
                 biased;
                 result = step => result,
-                () = sleep_until(deadline) => break Error::Unavailable,
-                () = &mut stopped => break Error::Unavailable,
+                () = sleep_until(deadline) => break,
+                () = &mut stopped => break,
             };
-            match result {
+            let refusal = match result {
                 Ok(found) => return Ok(found),
-                Err(Refusal::Full) => break Error::TooManyKeys,
-                Err(refusal) => pause = search.advance(&refusal, rand::random()),
+                Err(refusal) => refusal,
+            };
+            let node = search.node.clone();
+            if let Refusal::Full(reason) = refusal {
+                return Err(Error::Unavailable(Cause { node, reason }));
             }
-        };
-        self.metrics.unavailable.inc();
-        Err(error)
+            pause = search.advance(&refusal, rand::random());
+            if pause.is_some() {
+                cause = Some(Cause::new(&node, refusal));
+            }
+        }
+        let silent = || Cause::new(&search.node, "it does not respond");
+        Err(Error::Unavailable(cause.unwrap_or_else(silent)))
     }
 
     /// Waits for this long, or until the ring changes.
@@ -172,7 +185,7 @@ impl Forwarder {
         tokio::select! {
             biased;
             // A node that is paused or cut off never answers, so wait only until gossip says so.
-            () = self.cluster.until(|view| is_gone(view, &process)) => Err(Refusal::NotNow),
+            () = self.cluster.until(|view| is_gone(view, &process)) => Err(is_down()),
             result = self.peers.offer(member, call) => result,
         }
     }
@@ -187,7 +200,7 @@ impl Forwarder {
         let (holder, me) = (&self.cluster.holder, &self.config.node.id);
         let hold = match target {
             Target::Key(key) => Some(holder.accept(*key, referrer)?),
-            Target::Node(id) if id != me => return Err(Refusal::NotNow),
+            Target::Node(id) if id != me => return Err(is_down()),
             Target::Node(_) if holder.count() > 0 => None,
             _ if is_in_ring(&self.cluster.view(), me) => None,
             _ => return Err(Refusal::OutOfRing),
@@ -198,8 +211,8 @@ impl Forwarder {
     async fn connect(&self, hold: Option<Hold>) -> Result<Route, Refusal> {
         let lease = Lease::new(&self.cluster, None, hold);
         let upstream = Upstream::to_app(&self.config).await.map_err(|error| {
-            tracing::debug!(%error, "cannot connect to the app");
-            Refusal::NotNow
+            let app = &self.config.upstream;
+            Refusal::NotNow(format!("cannot connect to its app at {app}: {error}"))
         })?;
         Ok(Route { upstream, lease })
     }
@@ -219,21 +232,25 @@ impl Forwarder {
         let is_handshake = request.headers().contains_key(UPGRADE);
         let wants_events = wants_event_stream(&request);
         if lease.peer.is_none() {
-            self.metrics.requests.inc();
+            self.cluster.metrics.counts.requests.inc();
             let close = HeaderValue::from_static("close");
             request.headers_mut().entry(CONNECTION).or_insert(close);
         } else {
-            self.metrics.forwarded.inc();
+            self.cluster.metrics.counts.forwarded.inc();
         }
         lease.hold.iter().for_each(Hold::mark_used);
+        let peer = lease.peer.as_ref().map(|peer| &peer.node);
+        let cause = |reason: &str| Cause::new(peer.unwrap_or(&self.config.node.id), reason);
         let broken = |error: hyper::Error| {
-            tracing::debug!(to = ?lease.peer, ?error, "a request failed");
-            self.fail("the connection to it failed")
+            let other_end = if peer.is_some() { "it" } else { "its app" };
+            let error = with_sources(&error);
+            let reason = format!("the connection to {other_end} failed: {error}");
+            Error::Failed("the connection to it failed", cause(&reason))
         };
         let mut response = tokio::select! {
             response = upstream.send(request) => response.map_err(broken)?,
             () = lease.overdue(wants_events) => {
-                return Err(self.fail("its key moved before it responded"));
+                return Err(Error::Failed("its key moved before it responded", cause(lease.why_revoked())));
             }
         };
         let mut upgraded = None;
@@ -241,7 +258,8 @@ impl Forwarder {
             upgraded = Some(Upstream::upgrade(&mut response).await.map_err(broken)?);
         }
         let (mut head, body) = response.into_parts();
-        prepare_response(&mut head, is_handshake).map_err(|reason| self.fail(reason))?;
+        prepare_response(&mut head, is_handshake)
+            .map_err(|reason| Error::Failed(reason, cause(reason)))?;
         Ok(match upgraded {
             None => {
                 let is_event_stream = wants_events && has_event_stream(&head);
@@ -254,11 +272,6 @@ impl Forwarder {
                 upgrade: Some((upgraded, lease)),
             },
         })
-    }
-
-    fn fail(&self, reason: &'static str) -> Error {
-        self.metrics.failed.inc();
-        Error::Failed(reason)
     }
 
     /// Keeps a route open for as long as the returned body exists. This needs a task, because
@@ -291,17 +304,12 @@ impl Forwarder {
             let frames = BodyStream::new(body).take_until(ended);
             return Body::new(StreamBody::new(frames));
         }
-        // Unlike `map_frame`, `map_err` preserves the body's size hint.
-        let body = body.map_err(move |error| {
-            let _held_by_the_body = &ended;
-            error
-        });
-        body.boxed()
+        owning(body, ended)
     }
 
     /// Relays a WebSocket until it ends, or until its lease is revoked.
     pub async fn relay(&self, tunnel: &mut Tunnel, lease: &mut Lease) {
-        self.metrics.websockets.replace(0, 1);
+        self.cluster.metrics.counts.websockets.replace(0, 1);
         // Box the endings, so that their timers take no memory while the tunnel is open.
         let relaying = async {
             tunnel.relay().await;
@@ -312,7 +320,7 @@ impl Forwarder {
             deadline = lease.revoked() => Some(deadline),
         };
         if let Some(deadline) = deadline {
-            self.metrics.moved.inc();
+            self.cluster.metrics.counts.moved.inc();
             let hold = lease.hold.take();
             let is_release = hold.is_some();
             Box::pin(tunnel.close(deadline, hold)).await;
@@ -325,6 +333,10 @@ impl Forwarder {
                      that is moving");
             }
         }
-        self.metrics.websockets.replace(1, 0);
+        self.cluster.metrics.counts.websockets.replace(1, 0);
     }
+}
+
+fn is_down() -> Refusal {
+    Refusal::NotNow("it is down".to_owned())
 }

@@ -70,7 +70,7 @@ impl Holder {
     }
 
     fn on_refusal(&self, refusal: &Refusal) {
-        if *refusal == Refusal::NotNow {
+        if matches!(refusal, Refusal::NotNow(_)) {
             self.has_questions.notify_one();
         }
     }

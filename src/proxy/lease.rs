@@ -58,6 +58,17 @@ impl Lease {
         }
     }
 
+    /// Explains a revocation to the operator.
+    pub fn why_revoked(&self) -> &'static str {
+        if is_stopping(&self.cluster.view()) {
+            "this node is stopping, and the app did not respond in time"
+        } else if self.hold.is_some() {
+            "it released the key, and its app did not respond in time"
+        } else {
+            "it was declared down before it responded"
+        }
+    }
+
     /// Returns whether the lease is holding up a release beyond the grace period.
     pub fn delays_release(&self) -> bool {
         let released_at = self.hold.as_ref().and_then(|hold| hold.released_at.get());

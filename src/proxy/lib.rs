@@ -23,7 +23,8 @@
 //! 4. `forward` takes a request to its target. It arrives on a `downstream` connection, and leaves
 //!    on an `upstream` one, to the app or to one of the `peers`. A `lease` says for how long.
 //! 5. `tunnel` relays a WebSocket once the app has accepted it.
-//! 6. `node` starts all of this, and stops it.
+//! 6. `error_log` and [`metrics`] tell the operator what went wrong.
+//! 7. `node` starts all of this, and stops it.
 
 #![allow(
     missing_docs,
@@ -36,9 +37,11 @@ mod cluster;
 mod config;
 mod downstream;
 mod error;
+mod error_log;
 mod forward;
 mod holder;
 mod lease;
+pub mod metrics;
 mod node;
 mod peers;
 mod ports;

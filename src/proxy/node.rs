@@ -10,13 +10,13 @@ use std::time::Duration;
 use ringpost_base::config::{Config, ConfigError};
 use ringpost_base::error::RunError;
 use ringpost_base::id::Generation;
-use ringpost_base::metrics::proxy::ProxyMetrics;
 use ringpost_cluster::membership::Input;
 use ringpost_cluster::ring::view::{AppState, Member, Standing};
 use ringpost_net::credentials::{self, ApiKeys, Files, PeerTls, Reloadable, ServerTls};
 use ringpost_net::listen::addresses::{BindError, BoundSocket, Ready};
 use ringpost_net::peer::{self, Command, GossipDriver, PeerGate};
 use ringpost_net::runtime::clock::{Clock as _, SystemClock};
+use ringpost_net::runtime::controls::ProcessControls;
 use ringpost_net::runtime::supervisor::Supervisor;
 use ringpost_net::runtime::tasks::Tasks;
 use ringpost_net::runtime::threads::Threads;
@@ -26,6 +26,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::cluster::Cluster;
 use crate::config::ProxyConfig;
+use crate::error_log::ErrorLog;
 use crate::forward::Forwarder;
 use crate::peers::Peers;
 use crate::ports::admin::AdminPort;
@@ -73,7 +74,10 @@ impl ProxyNode {
     }
 
     /// Starts a node. When this returns, it is listening, but may not have joined its cluster.
-    pub fn start(mut config: ProxyConfig) -> Result<Self, StartError> {
+    pub fn start(
+        mut config: ProxyConfig,
+        controls: impl ProcessControls + 'static,
+    ) -> Result<Self, StartError> {
         config.check()?;
         let clients = BoundSocket::new("listen", config.node.listen)?;
         let peers = BoundSocket::new("peer-listen", config.node.peer_listen)?;
@@ -103,10 +107,11 @@ impl ProxyNode {
         let supervisor = Arc::new(Supervisor::new(ready.id.clone(), counters, halt));
         let tasks = Tasks::supervised(&supervisor);
         let forwarder = Arc::new(Forwarder {
+            errors: ErrorLog::new(ready.id.clone(), Arc::clone(&cluster.metrics)),
             config,
             cluster,
             peers: Arc::new(Peers::new(Arc::clone(&gate))),
-            metrics: ProxyMetrics::default(),
+            controls: Box::new(controls),
             gauges: Arc::default(),
             slow_app_log: Mutex::default(),
             tasks: tasks.clone(),
@@ -220,6 +225,8 @@ impl ProxyNode {
         // Fails only if the node has stopped.
         let announce = async |input| drop(self.gossip.send(Command::Input(input)).await);
         self.stop_accepting.cancel();
+        let keys = cluster.holder.count();
+        tracing::info!(node = %self.ready.id, keys, "moving all keys away, because the node is stopping");
         // The resulting view is also what releases the keys, and closes all other connections.
         announce(Input::Drain {
             is_leaving: false,

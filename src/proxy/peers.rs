@@ -9,7 +9,10 @@
 //! | --- | --- |
 //! | `OFFER /keys/HASH[/REFERRER]`, `OFFER /nodes/ID`, `OFFER /any` | 204, or a refusal |
 //! | `LOCATE /keys/HASH[/REFERRER]`, which no request follows | 204, or a refusal |
-//! | `ASK /`, with a [`Question`] in MessagePack | 200 with an [`Answer`], or nil |
+//! | `ASK /`, with a question about holds | 200 with its answer, or nil |
+//! | `SURVEY /`, with an operator's survey | 200 with a report |
+//!
+//! Bodies are in `MessagePack`.
 
 use std::collections::HashMap;
 use std::io;
@@ -31,8 +34,7 @@ use serde::de::DeserializeOwned;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::error::{Body, full};
-use crate::rules::holds::{Answer, Question};
+use crate::error::{Body, full, with_sources};
 use crate::rules::target::{Key, Refusal, Target};
 use crate::socket::configure_peer;
 use crate::upstream::Upstream;
@@ -45,6 +47,7 @@ const DIALS_MAX: usize = 64;
 /// Maximum size of a question or an answer. A question can list a million keys twice, at 9 bytes.
 const MESSAGE_BYTES_MAX: usize = 32 * 1024 * 1024;
 const REMAINING_MS: HeaderName = HeaderName::from_static("remaining-ms");
+const REASON: HeaderName = HeaderName::from_static("reason");
 
 /// What a peer wants.
 #[derive(Debug)]
@@ -53,6 +56,7 @@ pub enum Call {
     Offer(Target, Option<NodeId>),
     Locate(Key, Option<NodeId>),
     Ask,
+    Survey,
 }
 
 impl Call {
@@ -67,6 +71,7 @@ impl Call {
             Self::Offer(Target::Any, _) => ("OFFER", "/any".to_owned()),
             Self::Locate(key, referrer) => ("LOCATE", of_key(*key, referrer)),
             Self::Ask => ("ASK", "/".to_owned()),
+            Self::Survey => ("SURVEY", "/".to_owned()),
         };
         let request = Request::builder().method(method).uri(path).body(full(body));
         request.expect("a node ID is a valid path segment")
@@ -84,6 +89,7 @@ impl Call {
             ("OFFER", "any") => Self::Offer(Target::Any, None),
             ("LOCATE", "keys") => Self::Locate(key()?, referrer),
             ("ASK", "") => Self::Ask,
+            ("SURVEY", "") => Self::Survey,
             _ => return None,
         })
     }
@@ -92,6 +98,9 @@ impl Call {
 /// Returns the response to an offer or a lookup.
 pub fn encode_verdict(verdict: Result<(), Refusal>) -> Response<Body> {
     let status = |status| Response::builder().status(status);
+    let explain = |code, reason: String| {
+        status(code).header(REASON, reason.replace(|c: char| !c.is_ascii_graphic(), " "))
+    };
     let response = match verdict {
         Ok(()) => status(StatusCode::NO_CONTENT),
         Err(Refusal::Elsewhere(node)) => {
@@ -100,11 +109,13 @@ pub fn encode_verdict(verdict: Result<(), Refusal>) -> Response<Body> {
         Err(Refusal::Releasing(remaining)) => {
             status(StatusCode::LOCKED).header(REMAINING_MS, millis(remaining) + 1)
         }
-        Err(Refusal::NotNow) => status(StatusCode::SERVICE_UNAVAILABLE),
-        Err(Refusal::Full) => status(StatusCode::INSUFFICIENT_STORAGE),
+        Err(Refusal::NotNow(reason)) => explain(StatusCode::SERVICE_UNAVAILABLE, reason),
+        Err(Refusal::Full(reason)) => explain(StatusCode::INSUFFICIENT_STORAGE, reason),
         Err(Refusal::OutOfRing) => status(StatusCode::GONE),
     };
-    response.body(full("")).expect("a node ID is visible ASCII")
+    response
+        .body(full(""))
+        .expect("the headers are visible ASCII")
 }
 
 fn decode_verdict<B>(response: &Response<B>) -> Result<(), Refusal> {
@@ -119,20 +130,21 @@ fn decode_verdict<B>(response: &Response<B>) -> Result<(), Refusal> {
             let remaining_ms = header(REMAINING_MS).and_then(|ms| ms.parse::<u32>().ok());
             remaining_ms.map(|ms| Refusal::Releasing(Duration::from_millis(ms.into())))
         }
-        StatusCode::INSUFFICIENT_STORAGE => Some(Refusal::Full),
+        StatusCode::SERVICE_UNAVAILABLE => header(REASON).map(|it| Refusal::NotNow(it.into())),
+        StatusCode::INSUFFICIENT_STORAGE => header(REASON).map(|it| Refusal::Full(it.into())),
         StatusCode::GONE => Some(Refusal::OutOfRing),
         _ => None,
     };
-    Err(refusal.unwrap_or(Refusal::NotNow))
+    Err(refusal.unwrap_or_else(|| Refusal::NotNow(format!("it returned {}", response.status()))))
 }
 
-/// Encodes a question or an answer.
+/// Encodes the body of a call or of its response.
 pub fn encode_message(message: &impl Serialize) -> Bytes {
     let bytes = rmp_serde::to_vec_named(message);
     bytes.expect("the message is plain data").into()
 }
 
-/// Reads a question or an answer.
+/// Reads the body of a call or of its response.
 pub async fn read_message<T: DeserializeOwned>(body: Incoming) -> io::Result<T> {
     let body = Limited::new(body, MESSAGE_BYTES_MAX).collect().await;
     rmp_serde::from_slice(&body.map_err(io::Error::other)?.to_bytes()).map_err(io::Error::other)
@@ -160,8 +172,11 @@ impl Peers {
     /// must follow an offer.
     pub async fn offer(&self, peer: &Member, call: &Call) -> Result<Upstream, Refusal> {
         let (upstream, response) = self.call(peer, call, Bytes::new()).await.map_err(|error| {
-            tracing::debug!(to = %peer.id, %error, "cannot call a peer");
-            Refusal::NotNow
+            Refusal::NotNow(format!(
+                "cannot call it at {}: {}",
+                peer.peer,
+                with_sources(&error)
+            ))
         })?;
         if let Err(refusal) = decode_verdict(&response) {
             self.keep(&peer.id, upstream);
@@ -170,13 +185,17 @@ impl Peers {
         Ok(upstream)
     }
 
-    /// Asks `peer` which keys it holds. Returns `None` if its membership differs.
-    pub async fn ask(&self, peer: &Member, question: &Question) -> io::Result<Option<Answer>> {
-        let question = encode_message(question);
-        let (upstream, response) = self.call(peer, &Call::Ask, question).await?;
-        let answer = read_message(response.into_body()).await?;
+    /// Makes a call that has a body, and returns the body of its response.
+    pub async fn exchange<T: DeserializeOwned>(
+        &self,
+        peer: &Member,
+        call: &Call,
+        message: &impl Serialize,
+    ) -> io::Result<T> {
+        let (upstream, response) = self.call(peer, call, encode_message(message)).await?;
+        let reply = read_message(response.into_body()).await?;
         self.keep(&peer.id, upstream);
-        Ok(answer)
+        Ok(reply)
     }
 
     async fn call(

@@ -31,20 +31,20 @@ impl Config {
     /// without the corresponding `insecure_*` option.
     pub fn check(&self) -> CheckResult {
         self.check_node()?;
+        self.check_admin()?;
         self.check_authentication()?;
         self.users.check_key_urls()?;
         self.check_postgres()?;
         self.check_archive()
     }
 
-    /// Like [`Self::check`], but skips client authentication and the database, which a proxy node
-    /// does not have.
+    /// Like [`Self::check`], but skips what differs for a proxy node: the authentication of clients
+    /// and backends, and the database.
     #[doc(hidden)]
     pub fn check_node(&self) -> CheckResult {
         self.check_numbers()?;
         self.check_durations()?;
         self.check_addresses()?;
-        self.check_admin()?;
         self.check_peers()?;
         self.check_files()
     }

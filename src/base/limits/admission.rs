@@ -142,6 +142,21 @@ impl Admission {
         }
     }
 
+    /// Counts a request that a trusted proxy has forwarded as a connection from `client`, and returns
+    /// whether that is within its limit. If so, the caller must call [`Self::close_forwarded`].
+    pub fn open_forwarded(&mut self, client: IpAddr, now: Duration) -> bool {
+        let (per_address_max, is_exempt) = (self.per_address_max, is_in(&self.exempt, client));
+        let address = self.address(client, now);
+        let is_admitted = is_exempt || address.connections < per_address_max;
+        address.connections += usize::from(is_admitted);
+        is_admitted
+    }
+
+    /// Records that a forwarded request has ended.
+    pub fn close_forwarded(&mut self, client: IpAddr, now: Duration) {
+        self.address(client, now).connections -= 1;
+    }
+
     /// Counts a handshake from `from`, and returns whether it is within the rate limit.
     pub fn handshake(&mut self, from: IpAddr, now: Duration) -> bool {
         let rate = self.handshakes;

@@ -15,7 +15,7 @@ use super::histogram::{BOUNDS, Histogram};
 pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// A label's name and value, such as `("qos", "1")`.
-pub(super) type Label = (&'static str, &'static str);
+pub type Label = (&'static str, &'static str);
 
 /// A snapshot of all metrics, which can be encoded for Prometheus or queried locally.
 pub struct Exposition {
@@ -54,7 +54,7 @@ impl Exposition {
     }
 
     /// Adds a counter, appending `_total` to its name.
-    pub(super) fn counter(&mut self, name: &str, help: &str, sample: &impl Sample) {
+    pub fn counter(&mut self, name: &str, help: &str, sample: &impl Sample) {
         let Some(value) = sample.value() else { return };
         let series = vec![counter(&[], value)];
         let name = format!("{name}_total");
@@ -80,14 +80,29 @@ impl Exposition {
     }
 
     /// Adds a gauge.
-    pub(super) fn gauge(&mut self, name: &str, help: &str, sample: &impl Sample) {
+    pub fn gauge(&mut self, name: &str, help: &str, sample: &impl Sample) {
         let Some(value) = sample.value() else { return };
         self.record_value(name, "", value);
         self.add(name, help, MetricType::GAUGE, vec![gauge(value)]);
     }
 
+    /// Adds a gauge with one series per label. `series` must not be empty.
+    pub fn gauges<'a>(
+        &mut self,
+        name: &str,
+        help: &str,
+        series: impl IntoIterator<Item = ((&'a str, &'a str), f64)>,
+    ) {
+        let series = series.into_iter().map(|(label, value)| {
+            let mut metric = gauge(value);
+            metric.set_label(labels(&[label]));
+            metric
+        });
+        self.add(name, help, MetricType::GAUGE, series.collect());
+    }
+
     /// Adds a histogram with one or more series, in seconds.
-    pub(super) fn histogram(&mut self, name: &str, help: &str, series: &[(&[Label], &Histogram)]) {
+    pub fn histogram(&mut self, name: &str, help: &str, series: &[(&[Label], &Histogram)]) {
         let series = series.iter().map(|(label, durations)| {
             let mut metric = Metric::from_label(labels(label));
             metric.set_histogram(cumulative(durations));
@@ -171,8 +186,8 @@ fn gauge(value: f64) -> Metric {
     Metric::from_gauge(gauge)
 }
 
-fn labels(labels: &[Label]) -> Vec<LabelPair> {
-    let pair = |&(name, value): &Label| {
+fn labels(labels: &[(&str, &str)]) -> Vec<LabelPair> {
+    let pair = |&(name, value): &(&str, &str)| {
         let mut pair = LabelPair::default();
         pair.set_name(name.to_owned());
         pair.set_value(value.to_owned());
@@ -200,7 +215,7 @@ fn cumulative(histogram: &Histogram) -> proto::Histogram {
 }
 
 /// A type that can be exported as a metric's value.
-pub(super) trait Sample {
+pub trait Sample {
     /// Returns the sample value, or `None` to omit the metric.
     fn value(&self) -> Option<f64>;
 }

@@ -3,8 +3,8 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use super::exposition::{Exposition, Sample};
-use super::readings::readings;
+use super::exposition::Sample;
+use crate::readings;
 
 readings! {
     /// A node's directly updated gauges.

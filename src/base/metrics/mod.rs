@@ -8,7 +8,6 @@
 //! - [`gauges`] are kept up to date by the component that owns the value.
 //! - [`readings`] are computed on each scrape.
 //! - [`timings`] are latency histograms.
-//! - [`proxy`] has the metrics of `ringpost proxy`, which its own reference page lists.
 //!
 //! [`exposition`] collects all of these for a scrape, and [`history`] samples them for the built-in
 //! dashboard.
@@ -19,6 +18,5 @@ pub mod exposition;
 pub mod gauges;
 pub mod histogram;
 pub mod history;
-pub mod proxy;
 pub mod readings;
 pub mod timings;

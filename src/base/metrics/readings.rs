@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
-use super::exposition::Exposition;
-
 /// Declares a struct with one field per `gauge` or `counter`. Each metric is named after its field,
 /// with the given prefix, and uses the field's doc comment as its help text.
+#[macro_export]
 macro_rules! readings {
     ($(#[$about:meta])* $readings:ident with prefix $prefix:literal {
         $($(#[doc = $help:literal])+ $kind:ident $name:ident: $type:ty,)*
@@ -18,7 +17,7 @@ macro_rules! readings {
 
         impl $readings {
             /// Adds every metric that has a value to `exposition`.
-            pub fn expose(&self, exposition: &mut Exposition) {
+            pub fn expose(&self, exposition: &mut $crate::metrics::exposition::Exposition) {
                 $(exposition.$kind(
                     concat!($prefix, stringify!($name)),
                     concat!($($help),+),
@@ -28,8 +27,6 @@ macro_rules! readings {
         }
     };
 }
-
-pub(super) use readings;
 
 readings! {
     /// A snapshot of a node's state.

@@ -1,6 +1,7 @@
 //! General-purpose data structures and helpers.
 
 pub mod backoff;
+pub mod forwarded;
 pub mod headers;
 pub mod hidden;
 pub mod json;

@@ -10,13 +10,13 @@ use ringpost_base::util::lock::locked;
 use ringpost_cluster::ring::PartitionId;
 use ringpost_cluster::ring::view::View;
 use ringpost_messaging::subsystem::SessionHandle as _;
+use ringpost_net::runtime::controls::ProcessControls;
 use ringpost_protocol::inspect::{
     ClientDetails, Inspection, RoomRange, RoomRanking, RoomState, RoomSummary, RoomsInRange,
     SessionDetails, SubjectReport,
 };
 use tokio::sync::watch;
 
-use super::hooks::ProcessControls;
 use super::observer::Observer;
 use super::session::Session;
 use super::shard::Shard;

@@ -77,7 +77,6 @@ pub use self::continuation::Continuation;
 pub use self::dispatch::Quota;
 pub use self::dispatch::{Router, TICK};
 pub use self::feed_reader::FeedReader;
-pub use self::hooks::ProcessControls;
 pub(crate) use self::hooks::{CommandSink, SessionControl};
 pub use self::hooks::{EventSink, Hooks};
 pub(crate) use self::join::JoinReplyTo;

@@ -1,6 +1,6 @@
 //! Protects loopback ports against requests that a website triggers in a visitor's browser.
 
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use hyper::header::ORIGIN;
 use hyper::http::uri::Authority;
@@ -35,13 +35,23 @@ pub fn reject_foreign_hosts<B>(request: &Request<B>) -> Result<(), &'static str>
         || OPEN_PATHS.contains(&request.uri().path())
         // Some old clients omit `Host`, but browsers never do.
         || !request.headers().contains_key("host")
-        || single(request.headers(), "host").is_some_and(is_local)
+        || single(request.headers(), "host").is_some_and(|it| is_local(it) && !is_disguised(it))
     {
         return Ok(());
     }
     let message = "on a loopback address without --api-keys-file, the Host header must be \
-                   localhost or an IP address";
+                   localhost or an IP address such as 127.0.0.1";
     Err(message)
+}
+
+/// Returns whether a `Host` header is an unspecified or IPv4-mapped address.
+///
+/// Those can lead to loopback, but browsers do not treat them as such. They then omit
+/// `Sec-Fetch-Site`, so that a GET from any website would pass [`reject_browsers`].
+fn is_disguised(host: &str) -> bool {
+    let authority = host.parse::<Authority>().ok();
+    let ip = authority.and_then(|it| it.host().trim_matches(['[', ']', '.']).parse().ok());
+    ip.is_some_and(|ip: IpAddr| ip.is_unspecified() || ip != ip.to_canonical())
 }
 
 /// Returns whether a `Host` header is `localhost` or an IP address, which no website can own.
@@ -89,6 +99,10 @@ mod tests {
             "localhost.evil",
             "",
             "127.0.0.1.evil:80",
+            "0.0.0.0:7201",
+            "[::]:7201",
+            "[::ffff:7f00:1]:7201",
+            "[::ffff:0.0.0.0]",
         ] {
             assert!(
                 !is_accepted(Version::HTTP_11, "/v1/cluster", &[host]),

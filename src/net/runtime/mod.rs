@@ -2,6 +2,7 @@
 //! handling and non-blocking logging.
 
 pub mod clock;
+pub mod controls;
 mod cpu_time;
 pub mod log_queue;
 pub mod log_throttle;

@@ -6,9 +6,9 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use hyper::body::Incoming;
-use hyper::header::{AUTHORIZATION, HeaderValue, TRANSFER_ENCODING, UPGRADE};
+use hyper::header::{AUTHORIZATION, CONTENT_TYPE, TRANSFER_ENCODING, UPGRADE};
 use hyper::http::request::Parts;
-use hyper::{Request, StatusCode};
+use hyper::{Method, Request, StatusCode};
 use percent_encoding::percent_decode_str;
 use ringpost_base::util::headers::single;
 use ringpost_cluster::ring::view::Member;
@@ -20,17 +20,20 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::status;
-use crate::error::{Error, full};
+use crate::downstream::Exchange;
+use crate::error::{Cause, Error, full, json};
+use crate::error_log::Summary;
 use crate::forward::{Forwarder, Reply};
-use crate::rules::headers::{FROM, Sender, prepare_request};
+use crate::rules::headers::{Sender, prepare_request};
 use crate::rules::holds::is_counted;
 use crate::rules::search::ROUTE_TIMEOUT;
-use crate::rules::target::{Key, Refusal, Target};
+use crate::rules::target::{Refusal, Target};
 use crate::upstream::discard;
 
 /// Maximum body size for `/v1/all`. Unlike other bodies, it is held in memory, so that one slow app
 /// does not hold up the others.
 const BROADCAST_BYTES_MAX: usize = 1024 * 1024;
+const LOG_FILTER_BYTES_MAX: usize = 4096;
 
 pub struct AdminPort {
     /// `None` if authentication is disabled.
@@ -43,7 +46,7 @@ impl AdminPort {
         node: &Arc<Forwarder>,
         request: Request<Incoming>,
         sender: Sender,
-        reset: &CancellationToken,
+        exchange: &mut Exchange<'_>,
     ) -> Result<Reply, Error> {
         self.authorize(node, &request, sender)?;
         let uri = request.uri().clone();
@@ -54,18 +57,23 @@ impl AdminPort {
                 if key.is_empty() {
                     return Err(Error::BadRequest("the key is empty"));
                 }
-                let (head, body) = self.readdress(node, request, path, sender)?;
+                let (head, body) = self.readdress(request, path, sender)?;
                 let key: Vec<u8> = percent_decode_str(key).collect();
-                let key = Key::new(&node.cluster.view(), &key);
-                let route = node.route(Some(key)).await?;
-                node.send(route, Request::from_parts(head, body.boxed()), reset)
-                    .await
+                exchange.forward(node, head, body, Some(&key)).await
             }
             ["v1", "all", ref path @ ..] => {
-                let (head, body) = self.readdress(node, request, &path.concat(), sender)?;
-                broadcast(node, head, body).await
+                let (head, body) = self.readdress(request, &path.concat(), sender)?;
+                broadcast(node, head, body, &exchange.summary).await
             }
-            ["v1", "cluster"] => Ok(status::cluster(node).into()),
+            ["v1", "cluster"] => Ok(status::cluster(node).await.into()),
+            ["v1", "log-filter"] if request.method() == Method::PUT => {
+                let kind = single(request.headers(), CONTENT_TYPE).unwrap_or_default();
+                if !kind.to_ascii_lowercase().starts_with("application/json") {
+                    return Err(Error::NotJson);
+                }
+                let body = read_body(request.into_body(), LOG_FILTER_BYTES_MAX).await?;
+                Ok(status::set_log_filter(node, &uri, &body).await?.into())
+            }
             ["locate"] => status::locate(node, &uri).await.map(Into::into),
             ["metrics"] => Ok(status::metrics(node).await.into()),
             _ => Err(Error::NotFound),
@@ -79,34 +87,42 @@ impl AdminPort {
         sender: Sender,
     ) -> Result<(), Error> {
         reject_browsers(request).map_err(Error::Forbidden)?;
-        let Some(keys) = &self.api_keys else {
-            // With TLS, a browser has already checked the host name against the certificate.
-            let ip = node.config.node.admin_listen.ip();
-            if ip.to_canonical().is_loopback() && !sender.has_tls {
-                reject_foreign_hosts(request).map_err(Error::Forbidden)?;
-            }
-            return Ok(());
-        };
         let required = match request.uri().path() {
             "/metrics" => KeyPermissions::Metrics,
             "/v1/cluster" | "/locate" => KeyPermissions::ReadOnly,
             // Only the app knows what one of its requests does, even a GET.
             _ => KeyPermissions::All,
         };
+        let config = &node.config.node;
+        let is_private = config.admin_listen.ip().to_canonical().is_loopback();
         let authorization = single(request.headers(), AUTHORIZATION).unwrap_or_default();
-        let error = match keys.load().admit(authorization) {
-            Some(permissions) if permissions >= required => return Ok(()),
-            Some(_) => Error::Forbidden("this key is read-only, or for /metrics only"),
-            None => Error::Unauthorized,
+        let error = match self
+            .api_keys
+            .as_ref()
+            .map(|it| it.load().admit(authorization))
+        {
+            Some(Some(permissions)) if permissions >= required => return Ok(()),
+            Some(Some(_)) => Error::Forbidden("this key is read-only, or for /metrics only"),
+            Some(None) => Error::Unauthorized,
+            None if config.insecure_peers && !is_private => return Ok(()),
+            // With TLS, a browser has already checked the host name against the certificate.
+            None if sender.is_on_loopback && sender.has_tls => return Ok(()),
+            None if sender.is_on_loopback => {
+                return reject_foreign_hosts(request).map_err(Error::Forbidden);
+            }
+            None if required == KeyPermissions::Metrics => return Ok(()),
+            None => Error::Forbidden(
+                "without --api-keys-file, only /healthz, /readyz and /metrics are served to other \
+                 machines; on this one, call 127.0.0.1",
+            ),
         };
         node.cluster.counters.api_unauthorized.inc();
         Err(error)
     }
 
-    /// Turns a request into one for `/{path}` of an app, and marks it as coming from this node.
+    /// Turns a request into one for `/{path}` of an app.
     fn readdress(
         &self,
-        node: &Forwarder,
         request: Request<Incoming>,
         path: &str,
         sender: Sender,
@@ -116,9 +132,6 @@ impl AdminPort {
         let query = head.uri.query().map(|query| format!("?{query}"));
         let uri = format!("/{path}{}", query.unwrap_or_default()).parse();
         head.uri = uri.map_err(|_| Error::BadRequest("the path is invalid"))?;
-        let id = HeaderValue::from_str(node.config.node.id.as_str());
-        head.headers
-            .insert(FROM, id.expect("a node ID is visible ASCII"));
         if self.api_keys.is_some() {
             head.headers.remove(AUTHORIZATION);
         }
@@ -126,41 +139,50 @@ impl AdminPort {
     }
 }
 
+async fn read_body(body: Incoming, bytes_max: usize) -> Result<Bytes, Error> {
+    match timeout(ROUTE_TIMEOUT, Limited::new(body, bytes_max).collect()).await {
+        Ok(Ok(body)) => Ok(body.to_bytes()),
+        Ok(Err(error)) if error.is::<LengthLimitError>() => Err(Error::TooLarge(bytes_max)),
+        _ => Err(Error::BadRequest("the body did not arrive")),
+    }
+}
+
 /// Passes a request to every app that can have keys, and responds with the status from each.
-async fn broadcast(node: &Arc<Forwarder>, mut head: Parts, body: Incoming) -> Result<Reply, Error> {
+async fn broadcast(
+    node: &Arc<Forwarder>,
+    mut head: Parts,
+    body: Incoming,
+    summary: &Summary,
+) -> Result<Reply, Error> {
     if head.headers.contains_key(UPGRADE) {
         return Err(Error::BadRequest("a WebSocket cannot go to all apps"));
     }
-    let body = match timeout(
-        ROUTE_TIMEOUT,
-        Limited::new(body, BROADCAST_BYTES_MAX).collect(),
-    )
-    .await
-    {
-        Ok(Ok(body)) => body.to_bytes(),
-        Ok(Err(error)) if error.is::<LengthLimitError>() => {
-            return Err(Error::TooLarge(BROADCAST_BYTES_MAX));
-        }
-        _ => return Err(Error::BadRequest("the body did not arrive")),
-    };
+    let body = read_body(body, BROADCAST_BYTES_MAX).await?;
     head.headers.remove(TRANSFER_ENCODING);
     let view = node.cluster.view();
     // A starting node may know only some of the members, and would skip the rest silently.
     if node.cluster.is_starting() || view.ring.is_empty() {
-        node.metrics.unavailable.inc();
-        return Err(Error::Unavailable);
+        return Err(status::not_serving(node));
     }
     let members = view.members.iter();
     let members = members.filter(|member| is_counted(member) && member.standing.is_serving);
     let statuses = members.map(async |member| {
         let sending = send_to(node, member, head.clone(), body.clone());
-        let status = timeout(ROUTE_TIMEOUT, sending).await;
-        let status = status.unwrap_or(Some(StatusCode::BAD_GATEWAY))?;
-        Some((member.id.to_string(), status.as_u16().into()))
+        let late = |_| Err(unreached(member, "its app did not respond within 10 s"));
+        let result = timeout(ROUTE_TIMEOUT, sending).await.unwrap_or_else(late);
+        let status = result.unwrap_or_else(|error| {
+            node.errors.record(summary, &error);
+            Some(error.status())
+        });
+        Some((member.id.to_string(), status?.as_u16().into()))
     });
     let statuses = join_all(statuses.collect::<Vec<_>>()).await;
-    let nodes = Map::from_iter(statuses.into_iter().flatten());
-    Ok(status::json(&json!({ "nodes": nodes })).into())
+    let nodes: Map<_, _> = statuses.into_iter().flatten().collect();
+    Ok(json(&json!({ "nodes": nodes })).into())
+}
+
+fn unreached(member: &Member, reason: impl std::fmt::Display) -> Error {
+    Error::Failed("it did not respond", Cause::new(&member.id, reason))
 }
 
 /// Makes one attempt to reach a member's app, because waiting for a dead one would delay the
@@ -170,18 +192,16 @@ async fn send_to(
     member: &Member,
     head: Parts,
     body: Bytes,
-) -> Option<StatusCode> {
+) -> Result<Option<StatusCode>, Error> {
     let target = Target::Node(member.id.clone());
     let route = match node.offer(member, target, None).await {
         Ok(route) => route,
-        Err(Refusal::OutOfRing) => return None,
-        Err(_) => return Some(StatusCode::BAD_GATEWAY),
+        Err(Refusal::OutOfRing) => return Ok(None),
+        Err(refusal) => return Err(unreached(member, refusal)),
     };
     let request = Request::from_parts(head, full(body));
-    let Ok(reply) = node.send(route, request, &CancellationToken::new()).await else {
-        return Some(StatusCode::BAD_GATEWAY);
-    };
+    let reply = node.send(route, request, &CancellationToken::new()).await?;
     let (head, body) = reply.response.into_parts();
     node.tasks.spawn(timeout(ROUTE_TIMEOUT, discard(body)));
-    Some(head.status)
+    Ok(Some(head.status))
 }

@@ -2,14 +2,16 @@
 
 use std::io;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use hyper::Request;
 use hyper::body::Incoming;
+use hyper::header::UPGRADE;
 use ringpost_base::limits::admission::{Admission, AdmissionVerdict, Limit};
-use ringpost_base::metrics::counters::Counter;
 use ringpost_base::tls;
+use ringpost_base::util::forwarded;
 use ringpost_base::util::lock::locked;
 use ringpost_base::util::networks::is_in;
 use ringpost_net::credentials::{ServerTls, speaks_plain_http};
@@ -20,8 +22,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::admin::AdminPort;
 use super::client::ClientPort;
-use crate::downstream::{self, Handler, Policy};
-use crate::error::Error;
+use crate::downstream::{self, Exchange, Handler, Policy};
+use crate::error::{Error, owning};
+use crate::error_log::Summary;
 use crate::forward::{Forwarder, Reply};
 use crate::rules::headers::Sender;
 use crate::socket::configure_client;
@@ -66,7 +69,7 @@ impl Listener {
     pub async fn run(self: Arc<Self>, socket: TcpListener, stop: CancellationToken) {
         let node = &self.node;
         accept_all(socket, &node.cluster.counters, &stop, |tcp, remote| {
-            if let Some(connection) = Connection::admit(&self, remote.ip()) {
+            if let Some(connection) = Connection::admit(&self, &tcp, remote.ip()) {
                 node.tasks.spawn(connection.serve(tcp));
             }
         })
@@ -77,14 +80,22 @@ impl Listener {
         matches!(self.port, Port::Client(_))
     }
 
-    fn over_limit(&self, limit: Limit) -> &Counter {
+    /// Counts a connection or request that exceeds a limit, and returns its error.
+    fn over_limit(&self, limit: Limit) -> Error {
         let counters = &self.node.cluster.counters;
-        match limit {
+        let counter = match limit {
             _ if !self.is_for_clients() => &counters.admin_connections_over_limit,
             Limit::Node => &counters.connections_over_limit,
             Limit::Address => &counters.connections_over_address_limit,
             Limit::Rate => &counters.handshakes_over_rate,
-        }
+        };
+        counter.inc();
+        limit.into()
+    }
+
+    /// Calls `f` with the locked admission state and the current time on its clock.
+    fn admission<R>(&self, f: impl FnOnce(&mut Admission, Duration) -> R) -> R {
+        f(&mut locked(&self.admission), self.origin.elapsed())
     }
 
     /// Completes the TLS handshake, if any. Plain HTTP is accepted too, so that a probe works and
@@ -109,37 +120,64 @@ struct Connection {
     listener: Arc<Listener>,
     sender: Sender,
     verdict: AdmissionVerdict,
+    /// Set once a trusted proxy's connection has become one client's WebSocket.
+    websocket: OnceLock<Forwarded>,
 }
 
 impl Connection {
     /// Returns `None` if the connection is to be closed without a response.
-    fn admit(listener: &Arc<Listener>, ip: IpAddr) -> Option<Box<Self>> {
-        let has_tls = listener.tls.is_some();
-        let verdict = locked(&listener.admission).open(ip, has_tls, listener.origin.elapsed());
+    fn admit(listener: &Arc<Listener>, tcp: &TcpStream, ip: IpAddr) -> Option<Box<Self>> {
+        let (node, has_tls) = (&listener.node, listener.tls.is_some());
+        let verdict = listener.admission(|admission, now| admission.open(ip, has_tls, now));
         if listener.is_for_clients() {
-            listener.node.cluster.counters.connections.inc();
+            node.cluster.counters.connections.inc();
         }
-        if let AdmissionVerdict::Over(limit) | AdmissionVerdict::Dropped(limit) = verdict {
-            listener.over_limit(limit).inc();
+        match verdict {
+            AdmissionVerdict::Admitted => {}
+            AdmissionVerdict::Over(limit) => drop(listener.over_limit(limit)),
+            AdmissionVerdict::Dropped(limit) => {
+                let summary = Summary {
+                    client: Some(ip),
+                    ..Summary::default()
+                };
+                node.errors.record(&summary, &listener.over_limit(limit));
+                return None;
+            }
         }
-        let is_trusted = is_in(&listener.node.config.node.trusted_proxies, ip);
+        let is_loopback = |ip: IpAddr| ip.to_canonical().is_loopback();
         let connection = Self {
             listener: Arc::clone(listener),
             sender: Sender {
                 ip,
-                is_trusted,
+                is_trusted: is_in(&node.config.node.trusted_proxies, ip),
                 has_tls,
+                is_on_loopback: is_loopback(ip)
+                    && tcp.local_addr().is_ok_and(|own| is_loopback(own.ip())),
             },
             verdict,
+            websocket: OnceLock::new(),
         };
-        (!matches!(verdict, AdmissionVerdict::Dropped(_))).then(|| Box::new(connection))
+        connection.count(0, 1);
+        Some(Box::new(connection))
+    }
+
+    fn count(&self, before: usize, after: usize) {
+        if self.listener.is_for_clients() && self.verdict == AdmissionVerdict::Admitted {
+            let metrics = &self.listener.node.cluster.metrics;
+            metrics.client_connections.replace(before, after);
+        }
     }
 
     async fn serve(mut self: Box<Self>, tcp: TcpStream) {
         let node = Arc::clone(&self.listener.node);
         let limits = &node.config.node.limits;
+        let deadline = Instant::now() + limits.handshake_timeout;
+        // A load balancer opens connections in advance, and keeps them for ten minutes or more. If
+        // we closed one first, a request could cross the close and be lost.
+        let may_idle = self.sender.is_trusted && self.verdict == AdmissionVerdict::Admitted;
         let policy = Policy {
-            deadline: Instant::now() + limits.handshake_timeout,
+            client: Some(self.sender.ip),
+            deadline: (!may_idle).then_some(deadline),
             header_bytes_max: limits.header_bytes_max,
             headers_max: HEADERS_MAX,
             // The app still sends messages while its sessions are being closed.
@@ -148,7 +186,7 @@ impl Connection {
         let _in_progress = policy
             .closes_on_stop
             .then(|| node.cluster.in_progress.token());
-        match timeout_at(policy.deadline, self.listener.handshake(tcp)).await {
+        match timeout_at(deadline, self.listener.handshake(tcp)).await {
             Ok(Ok(socket)) => {
                 self.sender.has_tls = matches!(socket, tls::Socket::Right(_));
                 downstream::serve(&node, Box::new(socket), self, policy).await;
@@ -158,18 +196,29 @@ impl Connection {
         }
     }
 
-    /// Returns the limit that a request exceeds, if any.
-    fn exceeded_limit(&self, request: &Request<Incoming>) -> Option<Limit> {
+    /// Applies the limits to a request from `client`, who may be behind a trusted proxy.
+    fn admit_request<B>(
+        &self,
+        request: &Request<B>,
+        client: IpAddr,
+    ) -> Result<Option<Forwarded>, Error> {
         let listener = &self.listener;
         if let AdmissionVerdict::Over(limit) = self.verdict {
-            return Some(limit);
+            return Err(limit.into());
         }
-        let is_over_rate = request.headers().contains_key(hyper::header::UPGRADE)
-            && !locked(&listener.admission).handshake(self.sender.ip, listener.origin.elapsed());
-        is_over_rate.then(|| {
-            listener.over_limit(Limit::Rate).inc();
-            Limit::Rate
-        })
+        if request.headers().contains_key(UPGRADE)
+            && !listener.admission(|admission, now| admission.handshake(client, now))
+        {
+            return Err(listener.over_limit(Limit::Rate));
+        }
+        if client == self.sender.ip {
+            return Ok(None);
+        }
+        if !listener.admission(|admission, now| admission.open_forwarded(client, now)) {
+            return Err(listener.over_limit(Limit::Address));
+        }
+        let listener = Arc::clone(listener);
+        Ok(Some(Forwarded { listener, client }))
     }
 }
 
@@ -177,36 +226,59 @@ impl Handler for Connection {
     fn handle<'a>(
         &'a self,
         request: Request<Incoming>,
-        reset: &'a CancellationToken,
+        exchange: &'a mut Exchange<'_>,
     ) -> BoxFuture<'a, Result<Reply, Error>> {
         Box::pin(async move {
             let Listener {
                 node, port, tls, ..
             } = &*self.listener;
-            if let Some(limit) = self.exceeded_limit(&request) {
-                return Err(limit.into());
-            }
+            let (proxies, sender) = (&node.config.node.trusted_proxies, self.sender);
+            let client = forwarded::client(proxies, (sender.ip, 0).into(), request.headers()).ip();
+            exchange.summary.client = Some(client);
+            let forwarded = self.admit_request(&request, client)?;
             if let Port::Admin(_) = port
                 && let Some(response) = super::status::probe(node, request.uri().path())
             {
                 return Ok(response.into());
             }
-            if tls.is_some() && !self.sender.has_tls {
+            if tls.is_some() && !sender.has_tls {
                 return Err(Error::BadRequest(
                     "this port speaks TLS: use https:// or wss://",
                 ));
             }
-            match port {
-                Port::Client(port) => port.handle(node, request, self.sender, reset).await,
-                Port::Admin(port) => port.handle(node, request, self.sender, reset).await,
+            let mut reply = match port {
+                Port::Client(port) => port.handle(node, request, sender, exchange).await,
+                Port::Admin(port) => port.handle(node, request, sender, exchange).await,
+            }?;
+            match forwarded {
+                None => {}
+                Some(forwarded) if reply.upgrade.is_some() => drop(self.websocket.set(forwarded)),
+                Some(forwarded) => reply.response = reply.response.map(|it| owning(it, forwarded)),
             }
+            Ok(reply)
         })
     }
 }
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        let now = self.listener.origin.elapsed();
-        locked(&self.listener.admission).close(self.sender.ip, self.verdict, now);
+        self.count(1, 0);
+        let (ip, verdict) = (self.sender.ip, self.verdict);
+        self.listener
+            .admission(|admission, now| admission.close(ip, verdict, now));
+    }
+}
+
+/// A request from behind a trusted proxy, which counts as a connection of its client until it is
+/// dropped. The proxy's own connection does not, because it is shared, and may be idle for hours.
+struct Forwarded {
+    listener: Arc<Listener>,
+    client: IpAddr,
+}
+
+impl Drop for Forwarded {
+    fn drop(&mut self) {
+        self.listener
+            .admission(|admission, now| admission.close_forwarded(self.client, now));
     }
 }

@@ -6,18 +6,20 @@ use futures_util::future::BoxFuture;
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper::{Request, Response};
+use ringpost_base::util::forwarded;
 use ringpost_base::util::lock::locked;
 use ringpost_net::peer::connection::PeerStream;
 use ringpost_net::peer::{Connection, RpcFuture, Services};
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use super::listener::HEADERS_MAX;
-use crate::downstream::{self, Handler, Policy};
+use super::status;
+use crate::downstream::{self, Exchange, Handler, Policy};
 use crate::error::{Error, full};
 use crate::forward::{Forwarder, Reply, Route};
 use crate::peers::{Call, encode_message, encode_verdict, read_message};
+use crate::rules::headers::{KEY, last_forwarder};
 use crate::socket::configure_peer;
 
 pub struct PeerPort(pub Arc<Forwarder>);
@@ -35,9 +37,11 @@ impl Services for PeerPort {
         let node = Arc::clone(&self.0);
         let limits = &node.config.node.limits;
         let policy = Policy {
-            deadline: Instant::now() + limits.handshake_timeout,
-            // The entry node has applied the limits, and has then added some headers.
-            header_bytes_max: limits.header_bytes_max.saturating_mul(2),
+            client: None,
+            deadline: Some(Instant::now() + limits.handshake_timeout),
+            // The entry node has applied the limits, and has then added some headers. One of them
+            // repeats the key, in up to three times as many bytes.
+            header_bytes_max: limits.header_bytes_max.saturating_mul(5),
             headers_max: 2 * HEADERS_MAX,
             // The request that follows an accepted offer could not be routed again.
             closes_on_stop: false,
@@ -74,6 +78,11 @@ impl PeerConnection {
                 holder.has_questions.notify_one();
                 return Ok(Response::new(full(encode_message(&answer))).into());
             }
+            Call::Survey => {
+                let survey = read_message(request.into_body()).await;
+                let report = status::report(&self.node, &survey.map_err(|_| INVALID)?);
+                return Ok(Response::new(full(encode_message(&report))).into());
+            }
         };
         Ok(encode_verdict(verdict).into())
     }
@@ -83,16 +92,19 @@ impl Handler for PeerConnection {
     fn handle<'a>(
         &'a self,
         request: Request<Incoming>,
-        reset: &'a CancellationToken,
+        exchange: &'a mut Exchange<'_>,
     ) -> BoxFuture<'a, Result<Reply, Error>> {
         let accepted = locked(&self.accepted).take();
         Box::pin(async move {
             if let Some(route) = accepted {
                 // The entry node has already prepared the request.
-                return self
-                    .node
-                    .send(route, request.map(Incoming::boxed), reset)
-                    .await;
+                let (node, headers) = (&self.node, request.headers());
+                let proxies = &node.config.node.trusted_proxies;
+                let client = |ip| forwarded::client(proxies, (ip, 0).into(), headers).ip();
+                exchange.summary.client = last_forwarder(headers).map(client);
+                exchange.summary.key = headers.get(KEY).cloned();
+                let request = request.map(Incoming::boxed);
+                return node.send(route, request, exchange.reset).await;
             }
             self.on_call(request).await
         })

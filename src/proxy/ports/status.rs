@@ -1,21 +1,85 @@
 //! The admin endpoints for operators, supervisors and Prometheus. They use the paths and fields of
 //! `ringpost serve`, so that the same commands work with both.
 
-use hyper::{HeaderMap, Response, StatusCode, Uri};
-use ringpost_base::metrics::exposition::{self, Exposition};
-use ringpost_base::metrics::proxy::{ProxyReadings, SHARED_COUNTERS};
-use ringpost_cluster::ring::view::{AppState, Member, MemberState};
-use ringpost_net::peer::Host as _;
-use ringpost_net::runtime::process::{count_open_files, read_process};
-use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use std::time::Duration;
 
-use crate::error::{Body, Error, respond, text};
+use futures_util::future::join_all;
+use hyper::{HeaderMap, Response, StatusCode, Uri};
+use ringpost_base::id::NodeId;
+use ringpost_base::metrics::exposition::{self, Exposition};
+use ringpost_cluster::ring::view::{AppState, Member, MemberState, View};
+use ringpost_net::peer::Host as _;
+use ringpost_net::runtime::log_queue::dropped_lines;
+use ringpost_net::runtime::process::{count_open_files, read_process};
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value, json};
+use tokio::time::timeout;
+
+use crate::error::{Body, Cause, Error, json, respond, text, with_sources};
 use crate::forward::Forwarder;
+use crate::metrics::{ProxyReadings, SHARED_COUNTERS};
+use crate::peers::Call;
+use crate::rules::holds::HOLDS_MAX;
 use crate::rules::key::{self, KeySource};
 use crate::rules::target::{Key, is_in_ring};
 
-pub fn json(value: &Value) -> Response<Body> {
-    respond(StatusCode::OK, "application/json", value.to_string())
+/// How long an operator waits for the other nodes, one of which may be frozen.
+const SURVEY_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Asks a node about itself, on behalf of an operator.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Survey {
+    /// A new log filter to apply first.
+    log_filter: Option<String>,
+}
+
+/// What only a node itself knows.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Report {
+    holds: usize,
+    /// Its `--key`.
+    key: String,
+    /// The digest of its ring.
+    digest: String,
+    not_ready: Option<String>,
+    /// Why its app failed the last check, if it did.
+    app_error: Option<String>,
+    /// Its log filter, if the survey has changed that.
+    log_filter: Option<String>,
+}
+
+pub fn report(node: &Forwarder, survey: &Survey) -> Report {
+    let filter = survey.log_filter.as_deref();
+    Report {
+        holds: node.cluster.holder.count(),
+        key: node.cluster.key_sources.clone(),
+        digest: node.cluster.view().ring.digest.to_string(),
+        not_ready: node.cluster.why_not_ready(),
+        app_error: node.cluster.app_error(),
+        log_filter: filter.and_then(|filter| node.controls.set_log_filter(filter)),
+    }
+}
+
+/// Returns the report of each of the members that is up, or why there is none.
+async fn survey<'a>(
+    node: &Forwarder,
+    members: impl Iterator<Item = &'a Member>,
+    survey: &Survey,
+) -> BTreeMap<&'a NodeId, Result<Report, String>> {
+    let mut calls = Vec::new();
+    for member in members.filter(|member| member.state != MemberState::Down) {
+        calls.push(async move {
+            if member.id == node.config.node.id {
+                return (&member.id, Ok(report(node, survey)));
+            }
+            let calling = node.peers.exchange(member, &Call::Survey, survey);
+            let result = timeout(SURVEY_TIMEOUT, calling).await;
+            let result = result.unwrap_or_else(|elapsed| Err(elapsed.into()));
+            (&member.id, result.map_err(|error| with_sources(&error)))
+        });
+    }
+    join_all(calls).await.into_iter().collect()
 }
 
 /// Responds to `/healthz` or `/readyz`, which need neither an API key nor TLS.
@@ -30,10 +94,13 @@ pub fn probe(node: &Forwarder, path: &str) -> Option<Response<Body>> {
     }
 }
 
-/// `/v1/cluster`: this node's view of the members.
-pub fn cluster(node: &Forwarder) -> Response<Body> {
+/// `/v1/cluster`: this node's view of the members, and what each says about itself.
+pub async fn cluster(node: &Forwarder) -> Response<Body> {
     let view = node.cluster.view();
+    let reports = survey(node, view.members.iter(), &Survey::default()).await;
     let describe = |member: &Member| {
+        let result = reports.get(&member.id).map(Result::as_ref);
+        let report = result.and_then(Result::ok);
         json!({
             "id": member.id.as_str(),
             "generation": member.generation.0,
@@ -51,12 +118,20 @@ pub fn cluster(node: &Forwarder) -> Response<Body> {
             "serving": member.standing.is_serving,
             "reached": member.standing.is_reached,
             "in_ring": is_in_ring(&view, &member.id),
+            "why_out": why_out_of_ring(&view, member),
             "url": member.url,
             "peer": member.peer,
             "weight": member.weight,
             "share": view.share(&member.id),
+            "holds": report.map(|it| it.holds),
+            "key": report.map(|it| &it.key),
+            "digest": report.map(|it| &it.digest),
+            "not_ready": report.map(|it| &it.not_ready),
+            "app_error": report.map(|it| &it.app_error),
+            "call_error": result.and_then(Result::err),
         })
     };
+    let members = view.members.iter().map(describe).collect::<Value>();
     let (not_ready, holds) = (node.cluster.why_not_ready(), node.cluster.holder.count());
     let seeds = node.cluster.failed_seeds();
     let failed_seeds = seeds.list();
@@ -66,23 +141,77 @@ pub fn cluster(node: &Forwarder) -> Response<Body> {
         "node": view.me.as_str(),
         "mode": "proxy",
         "digest": view.ring.digest.to_string(),
-        "sessions": node.metrics.websockets.get(),
+        "key": node.cluster.key_sources,
+        "sessions": node.cluster.metrics.counts.websockets.get(),
         "holds": holds,
         "not_ready": not_ready,
-        "members": view.members.iter().map(describe).collect::<Value>(),
+        "members": members,
         "failed_seeds": failed_seeds.collect::<Value>(),
     }))
 }
 
+fn why_out_of_ring(view: &View, member: &Member) -> Option<&'static str> {
+    let is_down = member.state == MemberState::Down;
+    let is_alone = view.members.len() == 1;
+    Some(match member.standing {
+        _ if is_in_ring(view, &member.id) => return None,
+        _ if member.draining && is_down => "it has left",
+        _ if member.draining => "it is stopping",
+        standing if !standing.is_reached && !is_alone => "no peer has reached its peer address",
+        _ if is_down => "it does not respond to gossip",
+        standing if !standing.is_serving => "it has not joined a ring",
+        _ => "its app is down",
+    })
+}
+
+/// `PUT /v1/log-filter[?node=ID]`: changes the log filter of all live nodes, or of one.
+pub async fn set_log_filter(
+    node: &Forwarder,
+    uri: &Uri,
+    body: &[u8],
+) -> Result<Response<Body>, Error> {
+    #[derive(Deserialize)]
+    #[serde(deny_unknown_fields)]
+    struct LogFilter {
+        filter: String,
+    }
+    let filter = serde_json::from_slice(body).map(|LogFilter { filter }| filter);
+    let log_filter = filter.ok().filter(|it| node.controls.is_log_filter(it));
+    if log_filter.is_none() {
+        return Err(Error::BadRequest(
+            r#"the body must have a filter with a level in each part: {"filter":"info,ringpost=debug"}"#,
+        ));
+    }
+    let (view, only) = (node.cluster.view(), query_value(uri, "node")?);
+    let is_wanted = |id: &NodeId| only.as_ref().is_none_or(|it| it == id.as_str().as_bytes());
+    let members = view.members.iter().filter(|member| is_wanted(&member.id));
+    let reports = survey(node, members, &Survey { log_filter }).await;
+    if reports.is_empty() {
+        return Err(Error::BadRequest("that node is not a live member"));
+    }
+    let (mut nodes, mut missing) = (Map::new(), Vec::new());
+    for (id, report) in reports {
+        match report.ok().and_then(|report| report.log_filter) {
+            Some(filter) => drop(nodes.insert(id.to_string(), filter.into())),
+            None => missing.push(id.as_str()),
+        }
+    }
+    Ok(json(&json!({"missing": missing, "nodes": nodes})))
+}
+
+fn query_value(uri: &Uri, name: &str) -> Result<Option<Vec<u8>>, Error> {
+    let source = KeySource::Query(name.to_owned());
+    key::find(&[source], uri, &HeaderMap::new())
+        .map_err(|_| Error::BadRequest("a query parameter is repeated"))
+}
+
 /// `/locate?user=KEY`: the node that holds a key, or that would take it.
 pub async fn locate(node: &Forwarder, uri: &Uri) -> Result<Response<Body>, Error> {
-    let source = KeySource::Query("user".to_owned());
-    let Ok(Some(key)) = key::find(&[source], uri, &HeaderMap::new()) else {
-        return Err(Error::BadRequest("name one key, as in /locate?user=KEY"));
-    };
+    let key = query_value(uri, "user")?;
+    let key = key.ok_or(Error::BadRequest("name one key, as in /locate?user=KEY"))?;
     let view = node.cluster.view();
     if view.ring.is_empty() {
-        return Err(Error::Unavailable);
+        return Err(not_serving(node));
     }
     let member = node.locate(Key::new(&view, &key)).await?;
     Ok(json(&json!({
@@ -93,23 +222,40 @@ pub async fn locate(node: &Forwarder, uri: &Uri) -> Result<Response<Body>, Error
     })))
 }
 
+/// Returns the error of a node that knows no ring.
+pub fn not_serving(node: &Forwarder) -> Error {
+    let reason = node.cluster.why_not_ready().unwrap_or_default();
+    Error::Unavailable(Cause::new(&node.config.node.id, reason))
+}
+
 /// `/metrics`, in the Prometheus text format.
 pub async fn metrics(node: &Forwarder) -> Response<Body> {
     let open_files = tokio::task::spawn_blocking(count_open_files).await;
     let cluster = &node.cluster;
-    let view = cluster.view();
+    let (view, holds, metrics) = (cluster.view(), cluster.holder.count(), &cluster.metrics);
     let mut all = Exposition::new();
     cluster
         .counters
         .expose_some(&mut all, |name| SHARED_COUNTERS.contains(&name));
-    node.metrics.expose(&mut all);
     let readings = ProxyReadings {
         ready: cluster.why_not_ready().is_none(),
         proxy_in_ring: is_in_ring(&view, &view.me),
         proxy_ring_members: view.ring.nodes.len(),
+        proxy_app_up: view.me().is_some_and(|me| me.app != Some(AppState::Down)),
+        proxy_holds: holds,
         key_files_unusable: node.gauges.key_files_unusable.get(),
+        log_lines_dropped: dropped_lines(),
     };
-    readings.expose(&mut all);
+    let connections_max = node.config.node.limits.connections_max;
+    let usage = [
+        (
+            "connections",
+            metrics.client_connections.get(),
+            connections_max,
+        ),
+        ("holds", holds, HOLDS_MAX),
+    ];
+    metrics.expose(&mut all, &readings, &cluster.key_sources, &usage);
     let started_unix_ms = view.me().map_or(0, |me| me.generation.0);
     read_process(started_unix_ms, open_files.ok().flatten()).expose(&mut all);
     respond(StatusCode::OK, exposition::CONTENT_TYPE, all.finish())

@@ -1,6 +1,6 @@
 //! Rewrites the head of a request or response for its next hop (RFC 9110, section 7.6).
 //!
-//! The app trusts `Ringpost-From` and the forwarding headers, so a client must have no way to set
+//! The app trusts `Ringpost-Key` and the forwarding headers, so a client must have no way to set
 //! them: not under another spelling, not in a trailer, and not in a second request that the app
 //! finds where we saw a body.
 
@@ -12,16 +12,26 @@ use hyper::header::{
 };
 use hyper::http::{request, response};
 use hyper::{HeaderMap, Method, Request, StatusCode, Uri, Version};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 
-/// Marks a request that came through an admin port, and names that node.
-pub const FROM: HeaderName = HeaderName::from_static("ringpost-from");
+/// The key by which a request was routed, percent-encoded.
+pub const KEY: HeaderName = HeaderName::from_static("ringpost-key");
+/// Everything but the unreserved characters of RFC 3986, so that any URL decoder can read a key.
+const KEY_ESCAPES: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'-')
+    .remove(b'.')
+    .remove(b'_')
+    .remove(b'~');
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 /// The media type of server-sent events.
 pub const EVENT_STREAM: &str = "text/event-stream";
 
-/// Headers that apply to one connection only, besides those that `Connection` lists. Without
-/// `Trailer`, hyper sends no trailers. It answers `Expect` itself.
+/// Headers that apply to one connection only. Without `Trailer`, hyper sends no trailers. It answers
+/// `Expect` itself.
+///
+/// A request loses no others, even if `Connection` lists them. A client could otherwise remove what
+/// a load balancer has added, such as the user that it has authenticated.
 const HOP_BY_HOP: [&str; 8] = [
     "connection",
     "expect",
@@ -40,6 +50,9 @@ pub struct Sender {
     /// Whether it is in `--trusted-proxies`.
     pub is_trusted: bool,
     pub has_tls: bool,
+    /// Whether both ends have loopback addresses. A service mesh's sidecar passes on remote requests
+    /// from a loopback address, but to the pod's own.
+    pub is_on_loopback: bool,
 }
 
 /// Prepares a request for the app. If it still has an `Upgrade` header afterward, it is a WebSocket
@@ -56,8 +69,8 @@ pub fn prepare_request(head: &mut request::Parts, sender: Sender) -> Result<(), 
         || headers
             .get(CONTENT_LENGTH)
             .is_some_and(|length| length != "0");
+    // RFC 6455 requires HTTP/1.1, but by default, nginx passes a handshake on as HTTP/1.0.
     let is_handshake = head.method == Method::GET
-        && head.version == Version::HTTP_11
         && !has_body
         && has_token(headers, &CONNECTION, "upgrade")
         && has_token(headers, &UPGRADE, "websocket");
@@ -81,6 +94,18 @@ pub fn prepare_request(head: &mut request::Parts, sender: Sender) -> Result<(), 
     Ok(())
 }
 
+/// Returns the value of [`KEY`] for a key.
+pub fn encode_key(key: &[u8]) -> HeaderValue {
+    let encoded = percent_encode(key, KEY_ESCAPES).to_string();
+    encoded.try_into().expect("it is visible ASCII")
+}
+
+/// Returns the address from which a prepared request arrived at its entry node.
+pub fn last_forwarder(headers: &HeaderMap) -> Option<IpAddr> {
+    let last = tokens(headers, &FORWARDED_FOR).last()?;
+    std::str::from_utf8(last).ok()?.parse().ok()
+}
+
 /// Prepares a response for the client. Returns the reason if it cannot be forwarded.
 pub fn prepare_response(
     head: &mut response::Parts,
@@ -93,6 +118,10 @@ pub fn prepare_response(
     }
     if headers.contains_key(TRANSFER_ENCODING) {
         headers.remove(CONTENT_LENGTH);
+    }
+    let listed = tokens(headers, &CONNECTION).filter_map(|name| HeaderName::from_bytes(name).ok());
+    for name in listed.collect::<Vec<_>>() {
+        headers.remove(name);
     }
     remove_hop_by_hop(headers);
     if is_switch {
@@ -157,10 +186,6 @@ fn has_token(headers: &HeaderMap, name: &HeaderName, wanted: &str) -> bool {
 }
 
 fn remove_hop_by_hop(headers: &mut HeaderMap) {
-    let listed = tokens(headers, &CONNECTION).filter_map(|name| HeaderName::from_bytes(name).ok());
-    for name in listed.collect::<Vec<_>>() {
-        headers.remove(name);
-    }
     for name in HOP_BY_HOP {
         headers.remove(name);
     }
@@ -227,6 +252,7 @@ mod tests {
             ip: "::ffff:10.0.0.1".parse().unwrap(),
             is_trusted,
             has_tls: false,
+            is_on_loopback: false,
         };
         prepare_request(&mut head, sender)?;
         let line =
@@ -239,24 +265,24 @@ mod tests {
     #[test]
     fn a_client_cannot_set_or_remove_what_the_app_trusts() {
         let forged = [
-            "Ringpost-From: n1",
-            "ringpost_from: n1",
+            "Ringpost-Key: a",
+            "ringpost_key: a",
             "x-forwarded-for: 1.1.1.1",
             "x_forwarded_proto: https",
             "forwarded: for=1.1.1.1",
             "x-real-ip: 1.1.1.1",
-            "trailer: ringpost-from",
-            "connection: host, x-forwarded-for, x-private",
-            "x-private: 1",
+            "trailer: ringpost-key",
+            "connection: host, x-forwarded-for, x-user",
+            "x-user: 1",
         ];
-        let expected = "/|host: a|x-forwarded-for: 10.0.0.1|x-forwarded-proto: http";
+        let expected = "/|host: a|x-forwarded-for: 10.0.0.1|x-forwarded-proto: http|x-user: 1";
         assert_eq!(prepare("GET /", &forged, false).unwrap(), expected);
     }
 
     #[test]
     fn a_trusted_proxy_keeps_only_its_forwarding_headers() {
         let headers = [
-            "ringpost-from: n1",
+            "ringpost-key: a",
             "x-forwarded-for: 1.1.1.1",
             "x-forwarded-for: 2.2.2.2",
             "x_forwarded_for: 3.3.3.3",

@@ -1,5 +1,6 @@
 //! Finds a request's key, in the places that `--key` names.
 
+use std::fmt;
 use std::num::NonZeroUsize;
 use std::str::FromStr;
 
@@ -40,8 +41,22 @@ impl FromStr for KeySource {
     }
 }
 
+impl fmt::Display for KeySource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Query(name) => write!(f, "query:{name}"),
+            Self::Header(name) => write!(f, "header:{name}"),
+            Self::Cookie(name) => write!(f, "cookie:{name}"),
+            Self::Path(number) => write!(f, "path:{number}"),
+        }
+    }
+}
+
 impl KeySource {
     /// Returns the decoded value of every occurrence in a request.
+    ///
+    /// Only the first of several cookies counts. A browser keeps sending them all, so rejecting its
+    /// requests would keep it from the app, which alone can delete the extra ones.
     fn values(&self, uri: &Uri, headers: &HeaderMap) -> Vec<Vec<u8>> {
         match self {
             Self::Query(wanted) => pairs(uri.query().unwrap_or_default().as_bytes(), b'&')
@@ -58,6 +73,7 @@ impl KeySource {
                     .flat_map(|line| pairs(line.as_bytes(), b';'))
                     .filter(|(name, _)| name.trim_ascii() == wanted.as_bytes())
                     .map(|(_, value)| percent_decode(unquote(value.trim_ascii())).collect())
+                    .take(1)
                     .collect()
             }
             Self::Path(number) => {
@@ -149,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_repeated_source_must_agree_with_itself() {
+    fn a_repeated_source_must_agree_with_itself_unless_it_is_a_cookie() {
         assert_eq!(key("/?room=a&room=%61", &[]), Ok(Some(b"a".to_vec())));
         assert_eq!(key("/?room=a&room=b&room=a", &[]), Err(AmbiguousKey));
         assert_eq!(
@@ -157,8 +173,8 @@ mod tests {
             Err(AmbiguousKey)
         );
         assert_eq!(
-            key("/", &[("cookie", "room=a"), ("cookie", "room=b")]),
-            Err(AmbiguousKey)
+            key("/", &[("cookie", "room=a; room=c"), ("cookie", "room=b")]),
+            Ok(Some(b"a".to_vec()))
         );
     }
 

@@ -34,17 +34,22 @@ pub enum Target {
 }
 
 /// Why a node does not accept a request. No app has seen it.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// Ask this node, which holds or owns the key.
+    #[error("the nodes disagree about the ring: it says that {0} has the key")]
     Elsewhere(NodeId),
     /// The node is releasing the key, which takes at least this much longer.
+    #[error("it is still releasing the key")]
     Releasing(Duration),
     /// The node or its app cannot be reached, or it does not know yet who holds the key.
-    NotNow,
-    /// The node has too many holds to take another key.
-    Full,
+    #[error("{0}")]
+    NotNow(String),
+    /// The node has no room for the request, so waiting would not help.
+    #[error("{0}")]
+    Full(String),
     /// The request has no key, and the node is not in the ring.
+    #[error("it is not in the ring")]
     OutOfRing,
 }
 

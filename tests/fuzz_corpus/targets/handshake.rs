@@ -5,11 +5,10 @@ use std::net::SocketAddr;
 use hyper::header::{HeaderName, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method, Request, Uri, Version};
+use ringpost_base::util::forwarded;
 use ringpost_protocol::client::query::Query;
 use ringpost_protocol::client::redirect;
-use ringpost_protocol::websocket::handshake::{
-    SUBPROTOCOL_JSON, check_upgrade, forwarded, host, origin,
-};
+use ringpost_protocol::websocket::handshake::{SUBPROTOCOL_JSON, check_upgrade, host, origin};
 
 const ADVERTISED: &str = "wss://n2.example:7002/base";
 

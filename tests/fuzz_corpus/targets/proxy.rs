@@ -23,6 +23,7 @@ pub fn proxy_request(data: &[u8]) {
         ip: [192, 0, 2, 1].into(),
         is_trusted: false,
         has_tls: false,
+        is_on_loopback: false,
     };
     if prepare_request(&mut head, sender).is_err() {
         return;

@@ -7,7 +7,7 @@ use std::process::Command;
 use clap::ValueEnum as _;
 use ringpost::error::{CloseCode, ErrorCode, close_means_reconnect};
 use ringpost_base::metrics::exposition::Exposition;
-use ringpost_base::metrics::proxy::{ProxyMetrics, ProxyReadings};
+use ringpost_proxy::metrics::{Metrics, ProxyReadings};
 use ringpost_testkit::Cluster;
 use ringpost_testkit::node::built_binary;
 
@@ -186,8 +186,7 @@ fn every_documented_metric_and_table_exists() {
     let cluster = Cluster::of(1, &[]);
     let metrics = cluster.nodes[0].get_admin("/metrics").text();
     let mut proxy = Exposition::new();
-    ProxyMetrics::default().expose(&mut proxy);
-    ProxyReadings::default().expose(&mut proxy);
+    Metrics::default().expose(&mut proxy, &ProxyReadings::default(), "", &[("", 0, 0)]);
     // PostgreSQL tables and the crates in log targets share the `ringpost_` prefix with metrics.
     let known = metrics
         + &proxy.finish()

@@ -136,11 +136,15 @@ fn offer(world: &mut World, id: u64) {
                 secs(30),
                 handle,
                 move |world, verdict| {
-                    on_verdict(world, id, verdict.unwrap_or(Err(Refusal::NotNow)));
+                    on_verdict(
+                        world,
+                        id,
+                        verdict.unwrap_or(Err(Refusal::NotNow(String::new()))),
+                    );
                 },
             );
         }
-        _ => on_verdict(world, id, Err(Refusal::NotNow)),
+        _ => on_verdict(world, id, Err(Refusal::NotNow(String::new()))),
     }
 }
 
@@ -152,11 +156,11 @@ fn accept(
 ) -> Result<u64, Refusal> {
     let key = key(request.room);
     let mut verdict = with_holds(world, pid, |holds, now| holds.accept(now, key, referrer));
-    if verdict == Err(Refusal::NotNow) {
+    if matches!(verdict, Err(Refusal::NotNow(_))) {
         tend_holds(world, pid);
     } else if verdict.is_ok() && world.now < world.nodes[pid].refuses_until {
         with_holds(world, pid, |holds, now| holds.finish(now, key, false));
-        verdict = Err(Refusal::NotNow);
+        verdict = Err(Refusal::NotNow(String::new()));
     }
     let text = format_args!("offer from pid {}: {verdict:?}", request.entry);
     world.log(pid, Some(request.room), text);
@@ -256,7 +260,9 @@ pub fn on_view(world: &mut World, pid: Pid, is_new_ring: bool) {
     for id in world.clients.searches_at(pid) {
         let searching = world.clients.searches.get_mut(&id).expect("listed");
         match &searching.offered_to {
-            Some(it) if is_gone(&view, it) => on_verdict(world, id, Err(Refusal::NotNow)),
+            Some(it) if is_gone(&view, it) => {
+                on_verdict(world, id, Err(Refusal::NotNow(String::new())))
+            }
             None if is_new_ring => {
                 searching.search.on_ring_change();
                 offer(world, id);

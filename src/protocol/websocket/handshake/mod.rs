@@ -1,6 +1,5 @@
 //! Validation of the WebSocket opening handshake, and negotiation of subprotocols and compression.
 
-pub mod forwarded;
 pub mod origin;
 mod request;
 

@@ -42,6 +42,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use self::claims::Claims;
 pub use self::claims::{Answer, Ask, Question, Scope};
+pub use self::table::HOLDS_MAX;
 use self::table::{State, Table};
 use super::target::{Key, Refusal, is_stopping, owner};
 
@@ -88,6 +89,8 @@ pub struct Holds {
     rebalance: Option<Duration>,
     /// When to release each key that is held away from its owner, latest first.
     moves: Vec<(Duration, Key)>,
+    /// Whether any of them has been released.
+    is_moving: bool,
     /// Randomizes the times in `moves`.
     salt: u64,
 }
@@ -106,6 +109,7 @@ impl Holds {
             give_up_at: None,
             rebalance: timing.rebalance,
             moves: Vec::new(),
+            is_moving: false,
             salt,
         };
         holds.set_view(since, view);
@@ -169,6 +173,7 @@ impl Holds {
             Some((since + half + half.mul_f64(fraction), key))
         };
         self.moves = self.table.keys().filter_map(schedule).collect();
+        self.is_moving = false;
         self.moves.sort_unstable_by_key(|&entry| Reverse(entry));
     }
 
@@ -177,14 +182,22 @@ impl Holds {
     }
 
     /// Releases the keys whose time to move has come, and drops the holds that have expired.
-    pub fn tick(&mut self, now: Duration) {
+    ///
+    /// When the first key moves after a change, returns how many are to move in all. Otherwise,
+    /// returns 0.
+    pub fn tick(&mut self, now: Duration) -> usize {
+        let mut count = 0;
         if self.give_up_at.take_if(|at| *at <= now).is_some() {
-            self.release_all();
+            count = self.release_all();
         }
         while let Some((_, key)) = self.moves.pop_if(|(due, _)| *due <= now) {
-            self.table.release(key);
+            if self.table.release(key) && !std::mem::replace(&mut self.is_moving, true) {
+                let is_open = |key| self.table.state(now, key) == Some(State::Open);
+                count = 1 + self.moves.iter().filter(|(_, key)| is_open(*key)).count();
+            }
         }
         self.table.expire(now);
+        count
     }
 
     /// Decides whether this node would accept a request for `key`, without creating a hold.
@@ -199,7 +212,9 @@ impl Holds {
         self.table.expire(now);
         match self.table.state(now, key) {
             // The other nodes consider this hold void, and may have given the key to one of them.
-            Some(State::Open) if !self.is_member() => return Err(Refusal::NotNow),
+            Some(State::Open) if !self.is_member() => {
+                return Err(Refusal::NotNow("no peer has reached it".into()));
+            }
             Some(State::Open) => return Ok(()),
             Some(State::Released { remaining }) => return Err(Refusal::Releasing(remaining)),
             None => {}
@@ -207,15 +222,16 @@ impl Holds {
         match (self.tenure(key), self.claims.holder(key).cloned()) {
             (Tenure::Foreign { .. }, _) => {
                 let owner = owner(&self.view, self.view.partitions.at(key.0));
-                Err(owner.map_or(Refusal::NotNow, |it| Refusal::Elsewhere(it.id.clone())))
+                let no_ring = || Refusal::NotNow("it knows no ring; see its /readyz".into());
+                Err(owner.map_or_else(no_ring, |it| Refusal::Elsewhere(it.id.clone())))
             }
             // The referrer's word may be old, so only an answer of its own can end its claim.
             (_, Some(holder)) if referrer == Some(&holder) => {
                 self.claims.doubt(&holder, key);
-                Err(Refusal::NotNow)
+                Err(unanswered(&holder))
             }
             (_, Some(holder)) => Err(Refusal::Elsewhere(holder)),
-            (Tenure::Asking, None) => Err(Refusal::NotNow),
+            (Tenure::Asking, None) => Err(unanswered(self.awaited().unwrap_or(&self.view.me))),
             (Tenure::Cleared, None) => Ok(()),
         }
     }
@@ -228,7 +244,8 @@ impl Holds {
         referrer: Option<&NodeId>,
     ) -> Result<(), Refusal> {
         self.locate(now, key, referrer)?;
-        self.table.open(key).then_some(()).ok_or(Refusal::Full)
+        let full = || Refusal::Full(format!("it holds {HOLDS_MAX} keys"));
+        self.table.open(key).then_some(()).ok_or_else(full)
     }
 
     /// Records that the app's side of an accepted request is over. If it never reached the app, it
@@ -237,11 +254,12 @@ impl Holds {
         self.table.close(key, has_reached_app.then_some(now))
     }
 
-    /// Releases every key that is held now.
-    pub fn release_all(&mut self) {
-        for key in self.table.keys().collect::<Vec<_>>() {
-            self.table.release(key);
-        }
+    /// Releases every key that is held now. Returns how many had not been released before.
+    pub fn release_all(&mut self) -> usize {
+        let keys: Vec<_> = self.table.keys().collect();
+        keys.into_iter()
+            .filter(|&it| self.table.release(it))
+            .count()
     }
 
     /// Returns the keys that have been released with requests in progress, which must now be ended.
@@ -316,6 +334,12 @@ impl Holds {
     fn is_member(&self) -> bool {
         self.view.me().is_some_and(is_counted)
     }
+}
+
+fn unanswered(member: &NodeId) -> Refusal {
+    Refusal::NotNow(format!(
+        "it is waiting for {member} to say which keys it holds"
+    ))
 }
 
 fn is_owner(view: &View, partition: PartitionId, node: &NodeId) -> bool {

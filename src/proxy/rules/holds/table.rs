@@ -12,7 +12,7 @@ use crate::rules::target::Key;
 /// Beyond this many idle holds, the oldest are dropped as soon as the handoff delay allows.
 pub(super) const IDLE_HOLDS_MAX: usize = 100_000;
 /// Beyond this many holds, new keys are refused.
-pub(super) const HOLDS_MAX: usize = 1_000_000;
+pub const HOLDS_MAX: usize = 1_000_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum State {
@@ -122,10 +122,10 @@ impl Table {
         true
     }
 
-    /// Releases a key, unless it is not held or has been released already.
-    pub fn release(&mut self, key: Key) {
+    /// Releases a key. Returns false if it is not held, or has been released already.
+    pub fn release(&mut self, key: Key) -> bool {
         let Some(hold) = self.holds.get_mut(&key).filter(|hold| !hold.is_released) else {
-            return;
+            return false;
         };
         hold.is_released = true;
         if hold.requests > 0 {
@@ -134,6 +134,7 @@ impl Table {
             self.idle.remove(&(hold.used_at_ns, key));
             self.ending.insert((hold.used_at_ns, key));
         }
+        true
     }
 
     /// Returns the keys that were released with requests in progress since the last call.

@@ -2,7 +2,7 @@
 
 use ringpost_cluster::ring::view::AppState::{self, Down, Passing};
 
-use super::table::{HOLDS_MAX, IDLE_HOLDS_MAX};
+use super::table::IDLE_HOLDS_MAX;
 use super::*;
 use crate::rules::fixture::{changed, healthy, id, view};
 
@@ -90,7 +90,7 @@ fn the_owner_takes_a_released_key_only_after_the_delay_and_an_answer() {
     assert_eq!(nodes[0].accept(at(22), key, None), releasing(1));
     for (second, expected) in [(22, elsewhere(1)), (23, Ok(()))] {
         let doubted = nodes[1].accept(at(second), key, Some(&id(1)));
-        assert_eq!(doubted, Err(Refusal::NotNow));
+        assert_eq!(doubted, Err(unanswered(&id(1))));
         settle(&mut nodes, at(second));
         assert_eq!(nodes[1].accept(at(second), key, None), expected);
     }
@@ -141,7 +141,10 @@ fn a_full_table_refuses_new_keys_and_forgets_the_oldest_only_after_the_delay() {
     for key in 1..=last {
         use_once(node, Duration::from_micros(key), Key(key));
     }
-    assert_eq!(node.accept(at(2), Key(0), None), Err(Refusal::Full));
+    assert!(matches!(
+        node.accept(at(2), Key(0), None),
+        Err(Refusal::Full(_))
+    ));
     use_once(node, at(2), Key(1));
     node.tick(at(10));
     assert_eq!(node.count(), IDLE_HOLDS_MAX);
@@ -164,7 +167,7 @@ fn an_answer_from_before_a_change_does_not_count_even_if_the_membership_recurs()
     nodes[1].set_view(at(3), seen_by(2, &with));
     nodes[1].take_asks(at(3));
     nodes[1].on_answer(at(3), &ask, delayed);
-    assert_eq!(nodes[1].accept(at(99), key, None), Err(Refusal::NotNow));
+    assert_eq!(nodes[1].accept(at(99), key, None), Err(unanswered(&id(1))));
 }
 
 #[test]

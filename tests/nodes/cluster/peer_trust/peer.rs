@@ -191,7 +191,7 @@ impl Caller {
             identity: None,
             archive_file: None,
             is_proxy: false,
-            key_sources: 0,
+            key_sources: String::new(),
         })
     }
 

@@ -32,7 +32,7 @@ fn caller(cluster: &str, node: &str) -> proto::Caller {
         identity: None,
         archive_file: None,
         is_proxy: false,
-        key_sources: 0,
+        key_sources: String::new(),
     }
 }
 

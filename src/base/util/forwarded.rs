@@ -4,7 +4,8 @@ use std::net::{IpAddr, SocketAddr};
 
 use hyper::HeaderMap;
 use ipnet::IpNet;
-use ringpost_base::util::networks::is_in;
+
+use super::networks::is_in;
 
 /// Returns the client's address for a request received from the socket address `from`.
 ///

@@ -1,0 +1,112 @@
+//! The metrics of `ringpost proxy`. `deploy/prometheus/proxy-alerts.yml` has alerts on them.
+
+use ringpost_base::metrics::counters::Counter;
+use ringpost_base::metrics::exposition::Exposition;
+use ringpost_base::metrics::gauges::Gauge;
+use ringpost_base::metrics::histogram::Histogram;
+use ringpost_base::readings;
+
+/// The [`Counters`](ringpost_base::metrics::counters::Counters) that a proxy node shares with
+/// `ringpost serve`.
+pub const SHARED_COUNTERS: [&str; 15] = [
+    "accept_errors",
+    "admin_connections_over_limit",
+    "admin_tls_errors",
+    "api_unauthorized",
+    "connection_panics",
+    "connections",
+    "connections_over_address_limit",
+    "connections_over_limit",
+    "gossip_dropped",
+    "handshakes_over_rate",
+    "key_reload_errors",
+    "key_reloads",
+    "peer_tls_errors",
+    "peers_refused",
+    "tls_errors",
+];
+
+readings! {
+    /// What a proxy node counts as it forwards.
+    ProxyCounts with prefix "ringpost_proxy_" {
+        /// Total number of requests passed to this node's app, including WebSocket upgrades.
+        counter requests: Counter,
+        /// Total number of requests forwarded to other nodes, including WebSocket upgrades.
+        counter forwarded: Counter,
+        /// Total number of WebSocket upgrades from clients that had no key.
+        counter keyless_upgrades: Counter,
+        /// Total number of WebSockets that this node closed with 1012.
+        counter moved: Counter,
+        /// Total number of keys that this node, as their owner, found on two instances.
+        counter split_keys: Counter,
+        /// Total number of requests that no app has seen, and that this node answered with 503.
+        counter unavailable: Counter,
+        /// Total number of requests that an app may have seen but did not answer, and that got 502.
+        counter failed: Counter,
+        /// Number of open WebSockets. A forwarded one counts on both of its nodes.
+        gauge websockets: Gauge,
+    }
+}
+
+readings! {
+    /// A snapshot of a proxy node's state.
+    ProxyReadings with prefix "ringpost_" {
+        /// Whether load balancers should route clients to this node (1 or 0). Matches `/readyz`.
+        gauge ready: bool,
+        /// Whether this node is in the ring (1 or 0).
+        gauge proxy_in_ring: bool,
+        /// Number of members in the ring.
+        gauge proxy_ring_members: usize,
+        /// Whether this node's app counts as healthy (1 or 0).
+        gauge proxy_app_up: bool,
+        /// Number of keys that this node holds, including idle ones.
+        gauge proxy_holds: usize,
+        /// Number of key, secret and certificate files that have changed and are now invalid.
+        gauge key_files_unusable: usize,
+        /// Total number of log lines dropped because standard error was blocked or closed.
+        counter log_lines_dropped: u64,
+    }
+}
+
+/// The metrics that a node updates as it works.
+#[derive(Debug, Default)]
+pub struct Metrics {
+    pub counts: ProxyCounts,
+    pub request_durations: Histogram,
+    /// The open connections on the client port.
+    pub client_connections: Gauge,
+}
+
+impl Metrics {
+    /// Adds all of the proxy's own metrics. `keys` is the value of `--key`, and `usage` says how
+    /// much of each named resource is in use, and its limit.
+    pub fn expose(
+        &self,
+        all: &mut Exposition,
+        readings: &ProxyReadings,
+        keys: &str,
+        usage: &[(&str, usize, usize)],
+    ) {
+        self.counts.expose(all);
+        readings.expose(all);
+        all.histogram(
+            "ringpost_proxy_request_seconds",
+            "Time in seconds from the head of a request to that of its response, at the node that it \
+             arrived at. Includes any wait for a handoff.",
+            &[(&[], &self.request_durations)],
+        );
+        all.gauges(
+            "ringpost_proxy_key_info",
+            "Always 1. The `sources` label is the node's --key.",
+            [(("sources", keys), 1.0)],
+        );
+        #[expect(clippy::cast_precision_loss, reason = "Prometheus stores floats")]
+        let ratio = |used: usize, limit: usize| used as f64 / limit.max(1) as f64;
+        let usage = usage.iter();
+        all.gauges(
+            "ringpost_proxy_utilization",
+            "Fraction of a limit that is in use, from 0 to 1.",
+            usage.map(|&(name, used, limit)| (("resource", name), ratio(used, limit))),
+        );
+    }
+}
