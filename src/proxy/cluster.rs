@@ -3,7 +3,6 @@
 //! A node starts out of the ring. It enters once it has [joined](Cluster::join), a peer has reached
 //! it, and its app has passed a check.
 
-use std::io::ErrorKind;
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -24,6 +23,7 @@ use tokio_util::task::TaskTracker;
 use tonic::Status;
 use tracing::{info, warn};
 
+use crate::app::App;
 use crate::config::ProxyConfig;
 use crate::error::with_sources;
 use crate::holder::Holder;
@@ -34,7 +34,6 @@ use crate::rules::holds::{Ask, Holds};
 use crate::rules::joining::{Entry, Joining, Obstacle};
 use crate::rules::target::is_stopping;
 use crate::socket::is_exhaustion;
-use crate::upstream::check_app;
 
 const JOIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The pause between two checks of the app.
@@ -212,14 +211,14 @@ impl Cluster {
     }
 
     /// Checks the app and gossips its state. Never returns.
-    pub async fn watch_app(&self, config: &ProxyConfig, gossip: &mpsc::Sender<Command>) {
+    pub async fn watch_app(&self, config: &ProxyConfig, app: &App, gossip: &mpsc::Sender<Command>) {
         let origin = Instant::now();
         let (mut health, mut refusals) = (Health::default(), Refusals::default());
         let mut announced = None;
         let mut full_log = LogThrottle::default();
         loop {
             let started = origin.elapsed();
-            let result = timeout(CHECK_TIMEOUT, check_app(config)).await;
+            let result = timeout(CHECK_TIMEOUT, app.check(config.health_path.as_ref())).await;
             let error = result.unwrap_or_else(|elapsed| Err(elapsed.into())).err();
             // A node that is full has a working app. If it left the ring, its clients would fill
             // the other nodes in turn.
@@ -228,8 +227,8 @@ impl Cluster {
             if is_full && full_log.allow().is_some() {
                 warn!(node = %config.node.id, "out of local ports or file descriptors");
             }
-            let kind = error.as_ref().map(std::io::Error::kind);
-            if refusals.record(kind == Some(ErrorKind::ConnectionRefused), origin.elapsed()) {
+            let was_refused = error.as_ref().is_some_and(|error| app.has_refused(error));
+            if refusals.record(was_refused, origin.elapsed()) {
                 let keys = self.holder.with(|holds, _| holds.release_all());
                 if keys > 0 {
                     warn!(node = %config.node.id, keys,
@@ -253,9 +252,9 @@ impl Cluster {
 fn log_app_state(config: &ProxyConfig, state: AppState, reason: Option<&str>) {
     let (node, app) = (&config.node.id, &config.upstream);
     match state {
-        AppState::Passing => info!(%node, app, "the app is healthy"),
-        AppState::Failing => warn!(%node, app, reason, "the app failed a check"),
-        AppState::Down => warn!(%node, app, reason, "the app is down: this node gets no new keys"),
+        AppState::Passing => info!(%node, %app, "the app is healthy"),
+        AppState::Failing => warn!(%node, %app, reason, "the app failed a check"),
+        AppState::Down => warn!(%node, %app, reason, "the app is down: this node gets no new keys"),
     }
 }
 

@@ -1,6 +1,8 @@
 //! The settings of a proxy node: a few of its own, and those of `serve` that concern any node.
 
+use std::fmt;
 use std::net::{SocketAddr, ToSocketAddrs as _};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::error::ErrorKind;
@@ -51,10 +53,11 @@ const SHARED: [&str; 29] = [
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Your app")]
 pub struct ProxySettings {
-    /// Address of your app, which must speak HTTP/1.1 without TLS. Required
-    #[arg(long, env = "RINGPOST_UPSTREAM", value_name = "HOST:PORT", value_parser = upstream,
+    /// Address of your app, which must speak HTTP/1.1 without TLS: HOST:PORT, or unix:PATH for a Unix
+    /// socket. Required
+    #[arg(long, env = "RINGPOST_UPSTREAM", value_name = "ADDRESS", value_parser = upstream,
           required = false)]
-    upstream: String,
+    upstream: AppAddress,
 
     /// Where to find a request's key: query:NAME, header:NAME, cookie:NAME, or path:N for the Nth
     /// path segment. If you give several, the first that is present wins. Required
@@ -118,9 +121,36 @@ fn rebalance(text: &str) -> Result<Rebalance, &'static str> {
     period.transpose().map(Rebalance)
 }
 
-fn upstream(text: &str) -> Result<String, &'static str> {
-    let address = dialable_host(text).map(|_| text.to_owned());
-    address.map_err(|_| "it must be host:port without a scheme or path, such as 127.0.0.1:3000")
+/// Where the app listens.
+#[derive(Debug, Clone)]
+pub enum AppAddress {
+    /// `host:port`.
+    Tcp(String),
+    Unix(PathBuf),
+}
+
+impl fmt::Display for AppAddress {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Tcp(address) => f.write_str(address),
+            Self::Unix(path) => write!(f, "unix:{}", path.display()),
+        }
+    }
+}
+
+fn upstream(text: &str) -> Result<AppAddress, &'static str> {
+    /// The size of `sun_path` on macOS and the BSDs, less the terminator. Linux has four more bytes.
+    const PATH_BYTES_MAX: usize = 103;
+    match text.strip_prefix("unix:") {
+        Some(path) if (1..=PATH_BYTES_MAX).contains(&path.len()) => {
+            Ok(AppAddress::Unix(path.into()))
+        }
+        Some(_) => Err("the path of a Unix socket must have 1 to 103 bytes"),
+        None if dialable_host(text).is_ok() => Ok(AppAddress::Tcp(text.to_owned())),
+        None => Err(
+            "it must be host:port without a scheme or path, such as 127.0.0.1:3000, or unix:PATH",
+        ),
+    }
 }
 
 fn health_path(text: &str) -> Result<Uri, &'static str> {
@@ -181,8 +211,7 @@ impl FromArgMatches for SharedArgs {
 /// The configuration of a proxy node.
 #[derive(Debug, Clone)]
 pub struct ProxyConfig {
-    /// The app's `host:port`.
-    pub upstream: String,
+    pub upstream: AppAddress,
     pub keys: Vec<KeySource>,
     pub health_path: Option<Uri>,
     pub timing: Timing,
@@ -219,7 +248,10 @@ impl ProxyConfig {
     /// Validates the settings, without reading any files.
     pub(crate) fn check(&self) -> Result<(), ConfigError> {
         self.node.check_node()?;
-        let upstream = self.upstream.replace("localhost:", "127.0.0.1:");
+        let upstream = self
+            .upstream
+            .to_string()
+            .replace("localhost:", "127.0.0.1:");
         let is_own = |own: &SocketAddr| {
             upstream.parse().is_ok_and(|upstream: SocketAddr| {
                 let is_covered = own.ip().is_unspecified() && upstream.ip().is_loopback();
@@ -232,7 +264,11 @@ impl ProxyConfig {
             .any(is_own)
         {
             let reason = "this node listens there itself; the app needs a port of its own";
-            return Err(ConfigError::new("upstream", &self.upstream, reason));
+            return Err(ConfigError::new(
+                "upstream",
+                self.upstream.to_string(),
+                reason,
+            ));
         }
         self.check_peer_address()
     }

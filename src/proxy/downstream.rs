@@ -32,8 +32,9 @@ use crate::error::Error;
 use crate::error_log::Summary;
 use crate::forward::{Forwarder, Reply};
 use crate::rules::headers::{KEY, encode_key, wants_event_stream};
+use crate::rules::reuse::{Origin, Usage};
 use crate::rules::target::{Key, is_stopping};
-use crate::socket::{Lent, Socket};
+use crate::socket::{BUFFER_BYTES, Lent, Socket};
 use crate::tunnel::{GRACE, Tunnel, Upgraded};
 
 /// How long a connection may wait for a further request. nginx has the same default.
@@ -70,13 +71,15 @@ impl Exchange<'_> {
         mut head: Parts,
         body: Incoming,
         key: Option<&[u8]>,
+        origin: Origin,
     ) -> Result<Reply, Error> {
         self.summary.key = key.map(encode_key);
         head.headers
             .extend(self.summary.key.clone().map(|it| (KEY, it)));
         let key = key.map(|key| Key::new(&node.cluster.view(), key));
         let started = Instant::now();
-        let result = match node.route(key).await {
+        let usage = Usage::of(&head.method, &head.headers, origin);
+        let result = match node.route(key, usage).await {
             Ok(route) => {
                 let request = Request::from_parts(head, body.boxed());
                 node.send(route, request, self.reset).await
@@ -120,7 +123,10 @@ pub async fn serve(
     let service = service_fn(|request: Request<Incoming>| {
         has_request.cancel();
         is_handshake.store(request.headers().contains_key(UPGRADE), Relaxed);
-        let (wants_events, version) = (wants_event_stream(&request), request.version());
+        let (wants_events, version) = (
+            wants_event_stream(request.method(), request.headers()),
+            request.version(),
+        );
         let mut exchange = Exchange {
             summary: summarize(Some((request.method().clone(), request.uri().clone()))),
             reset: &reset,
@@ -144,7 +150,7 @@ pub async fn serve(
         .timer(TokioTimer::new())
         .header_read_timeout(policy.deadline.map(|_| KEEP_ALIVE))
         .max_header_size(policy.header_bytes_max)
-        .max_buf_size(policy.header_bytes_max)
+        .max_buf_size(policy.header_bytes_max.max(BUFFER_BYTES))
         .max_headers(policy.headers_max)
         .preserve_header_case(true)
         .title_case_headers(true)

@@ -4,12 +4,14 @@
 //! request. [`Forwarder::send`] then sends it, exactly once. The entry node and the holder run the
 //! same code: the only difference is whether a [`Route`] leads to a peer or to the app.
 
+use std::fmt::Display;
+use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use futures_util::StreamExt as _;
-use http_body_util::{BodyStream, StreamBody};
-use hyper::body::Incoming;
+use futures_util::{FutureExt as _, StreamExt as _, stream};
+use http_body_util::{BodyExt as _, BodyStream, StreamBody};
+use hyper::body::{Body as _, Incoming};
 use hyper::header::{CONNECTION, HeaderValue, UPGRADE};
 use hyper::{Request, Response, StatusCode};
 use ringpost_base::id::NodeId;
@@ -23,24 +25,33 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
+use crate::app::App;
+use crate::capacity::{Capacity, Slot};
 use crate::cluster::Cluster;
 use crate::config::ProxyConfig;
 use crate::error::{Body, Cause, Error, full, owning, with_sources};
 use crate::error_log::ErrorLog;
 use crate::holder::Hold;
 use crate::lease::Lease;
-use crate::peers::{Call, Peers};
+use crate::peers::{Call, Offer, Peers};
 use crate::rules::headers::{has_event_stream, prepare_response, wants_event_stream};
+use crate::rules::reuse::{Reuse, Usage, has_body};
 use crate::rules::search::Search;
 use crate::rules::target::{Key, Refusal, Target, any_members, is_gone, is_in_ring, is_stopping};
+use crate::socket::is_exhaustion;
 use crate::tunnel::{GRACE, Tunnel, Upgraded};
 use crate::upstream::Upstream;
+
+/// How long hyper gets to finish an exchange whose body has been dropped. It needs only to be polled.
+const SETTLE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The state that all of a node's connections share.
 pub struct Forwarder {
     pub config: ProxyConfig,
     pub cluster: Arc<Cluster>,
+    pub app: App,
     pub peers: Arc<Peers>,
+    pub capacity: Arc<Capacity>,
     pub errors: ErrorLog,
     pub controls: Box<dyn ProcessControls>,
     pub gauges: Arc<Gauges>,
@@ -52,6 +63,7 @@ pub struct Forwarder {
 pub struct Route {
     upstream: Upstream,
     pub lease: Lease,
+    usage: Usage,
 }
 
 /// A response, and what becomes of the connection that it is sent on.
@@ -70,15 +82,20 @@ impl From<Response<Body>> for Reply {
 
 impl Forwarder {
     /// Finds a route for a request with this key, or for one without a key.
-    pub async fn route(&self, key: Option<Key>) -> Result<Route, Error> {
+    pub async fn route(&self, key: Option<Key>, usage: Usage) -> Result<Route, Error> {
         self.search(|view, node, referrer| async move {
-            if let Some(key) = key {
-                let member = view.member(&node).ok_or_else(is_down)?;
-                return self.offer(member, Target::Key(key), referrer).await;
-            }
+            let offer = Offer {
+                target: key.map_or(Target::Any, Target::Key),
+                referrer,
+                usage,
+            };
+            let members = match key {
+                Some(_) => Vec::from_iter(view.member(&node)),
+                None => any_members(&view),
+            };
             let mut first_refusal = None;
-            for member in any_members(&view) {
-                match self.offer(member, Target::Any, None).await {
+            for member in members {
+                match self.offer(member, offer.clone()).await {
                     Ok(route) => return Ok(route),
                     Err(refusal) => first_refusal.get_or_insert(refusal),
                 };
@@ -96,7 +113,7 @@ impl Forwarder {
                 self.cluster.holder.locate(key, referrer.as_ref())?;
             } else {
                 let upstream = self.call(member, &Call::Locate(key, referrer)).await?;
-                self.peers.keep(&node, upstream);
+                self.peers.keep(member.into(), upstream);
             }
             Ok(member.clone())
         })
@@ -162,22 +179,29 @@ impl Forwarder {
     }
 
     /// Offers a request to one member, which may be this node.
-    pub async fn offer(
-        &self,
-        member: &Member,
-        target: Target,
-        referrer: Option<NodeId>,
-    ) -> Result<Route, Refusal> {
+    pub async fn offer(&self, member: &Member, offer: Offer) -> Result<Route, Refusal> {
+        let usage = offer.usage;
         if member.id != self.config.node.id {
-            let lease = Lease::new(&self.cluster, Some(member.into()), None);
-            let upstream = self.call(member, &Call::Offer(target, referrer)).await?;
-            return Ok(Route { upstream, lease });
+            let slot = self.reserve(usage, Some(&member.id))?;
+            let lease = Lease::new(&self.cluster, Some(member.into()), None, slot);
+            let upstream = self.call(member, &Call::Offer(offer)).await?;
+            return Ok(Route {
+                upstream,
+                lease,
+                usage,
+            });
         }
-        match target {
-            // This node's app is the last resort, even outside the ring.
-            Target::Any => self.connect(None).await,
-            _ => self.accept(&target, referrer.as_ref()).await,
-        }
+        // This node's app is the last resort of a request without a key, even outside the ring.
+        let hold = match offer.target {
+            Target::Any => None,
+            _ => self.admit(&offer)?,
+        };
+        self.connect(hold, usage).await
+    }
+
+    fn reserve(&self, usage: Usage, peer: Option<&NodeId>) -> Result<Option<Slot>, Refusal> {
+        let slot = (usage == Usage::Stream).then(|| self.capacity.reserve(peer.cloned()));
+        slot.transpose()
     }
 
     async fn call(&self, member: &Member, call: &Call) -> Result<Upstream, Refusal> {
@@ -192,101 +216,171 @@ impl Forwarder {
 
     /// Connects to the app if this node serves the target. It never forwards, so a request takes one
     /// hop even while the nodes disagree.
-    pub async fn accept(
-        &self,
-        target: &Target,
-        referrer: Option<&NodeId>,
-    ) -> Result<Route, Refusal> {
-        let (holder, me) = (&self.cluster.holder, &self.config.node.id);
-        let hold = match target {
-            Target::Key(key) => Some(holder.accept(*key, referrer)?),
-            Target::Node(id) if id != me => return Err(is_down()),
-            Target::Node(_) if holder.count() > 0 => None,
-            _ if is_in_ring(&self.cluster.view(), me) => None,
-            _ => return Err(Refusal::OutOfRing),
-        };
-        self.connect(hold).await
+    pub async fn accept(&self, offer: &Offer) -> Result<Route, Refusal> {
+        self.connect(self.admit(offer)?, offer.usage).await
     }
 
-    async fn connect(&self, hold: Option<Hold>) -> Result<Route, Refusal> {
-        let lease = Lease::new(&self.cluster, None, hold);
-        let upstream = Upstream::to_app(&self.config).await.map_err(|error| {
-            let app = &self.config.upstream;
-            Refusal::NotNow(format!("cannot connect to its app at {app}: {error}"))
-        })?;
-        Ok(Route { upstream, lease })
+    fn admit(&self, offer: &Offer) -> Result<Option<Hold>, Refusal> {
+        let (holder, me) = (&self.cluster.holder, &self.config.node.id);
+        match &offer.target {
+            Target::Key(key) => holder.accept(*key, offer.referrer.as_ref()).map(Some),
+            Target::Node(id) if id != me => Err(is_down()),
+            Target::Node(_) if holder.count() > 0 => Ok(None),
+            _ if is_in_ring(&self.cluster.view(), me) => Ok(None),
+            _ => Err(Refusal::OutOfRing),
+        }
+    }
+
+    async fn connect(&self, hold: Option<Hold>, usage: Usage) -> Result<Route, Refusal> {
+        let lease = Lease::new(&self.cluster, None, hold, self.reserve(usage, None)?);
+        match self.app.connection(usage).await {
+            Ok(upstream) => Ok(Route {
+                upstream,
+                lease,
+                usage,
+            }),
+            // Leave whatever becomes free to requests.
+            Err(error) if usage == Usage::Stream && is_exhaustion(&error) => {
+                Err(Refusal::Full(self.cannot_connect(&error)))
+            }
+            Err(error) => Err(Refusal::NotNow(self.cannot_connect(&error))),
+        }
+    }
+
+    fn cannot_connect(&self, error: &io::Error) -> String {
+        format!("cannot connect to its app at {}: {error}", self.app.address)
     }
 
     /// Sends a prepared request, and returns the response with its body still streaming. Cancels
     /// `reset` if that body is overdue.
     pub async fn send(
         self: &Arc<Self>,
-        route: Route,
+        mut route: Route,
         mut request: Request<Body>,
         reset: &CancellationToken,
     ) -> Result<Reply, Error> {
-        let Route {
-            mut upstream,
-            lease,
-        } = route;
-        let is_handshake = request.headers().contains_key(UPGRADE);
-        let wants_events = wants_event_stream(&request);
-        if lease.peer.is_none() {
-            self.cluster.metrics.counts.requests.inc();
-            let close = HeaderValue::from_static("close");
-            request.headers_mut().entry(CONNECTION).or_insert(close);
+        let (lease, counts) = (&route.lease, &self.cluster.metrics.counts);
+        let (method, headers) = (request.method(), request.headers());
+        let is_handshake = headers.contains_key(UPGRADE);
+        let wants_events = wants_event_stream(method, headers);
+        let reuse = Reuse::after_request(route.usage, method, headers);
+        // hyper drops the body once it has taken all of it.
+        let unsent = has_body(headers).then(Arc::<()>::default);
+        if let Some(unsent) = &unsent {
+            request = request.map(|body| owning(body, Arc::clone(unsent)));
+        }
+        if lease.peer.is_some() {
+            counts.forwarded.inc();
         } else {
-            self.cluster.metrics.counts.forwarded.inc();
+            counts.requests.inc();
+            if reuse == Reuse::Nobody {
+                // Otherwise, the app might find a second request in a body that it ignores.
+                let close = HeaderValue::from_static("close");
+                request.headers_mut().entry(CONNECTION).or_insert(close);
+            }
         }
         lease.hold.iter().for_each(Hold::mark_used);
-        let peer = lease.peer.as_ref().map(|peer| &peer.node);
-        let cause = |reason: &str| Cause::new(peer.unwrap_or(&self.config.node.id), reason);
-        let broken = |error: hyper::Error| {
-            let other_end = if peer.is_some() { "it" } else { "its app" };
-            let error = with_sources(&error);
-            let reason = format!("the connection to {other_end} failed: {error}");
-            Error::Failed("the connection to it failed", cause(&reason))
-        };
         let mut response = tokio::select! {
-            response = upstream.send(request) => response.map_err(broken)?,
+            biased;
             () = lease.overdue(wants_events) => {
-                return Err(Error::Failed("its key moved before it responded", cause(lease.why_revoked())));
+                let cause = self.cause(lease, lease.why_revoked());
+                return Err(Error::Failed("its key moved before it responded", cause));
             }
+            response = self.transmit(&mut route.upstream, lease, request) => response?,
+        };
+        let is_early = unsent.is_some_and(|it| Arc::strong_count(&it) > 1);
+        let reuse = match lease.peer {
+            Some(_) if is_early => Reuse::Nobody,
+            // Both ends of a connection between nodes are ours.
+            Some(_) => Reuse::Anyone,
+            None => reuse.after_response(response.status(), response.headers(), is_early),
         };
         let mut upgraded = None;
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
-            upgraded = Some(Upstream::upgrade(&mut response).await.map_err(broken)?);
+            let result = Upstream::upgrade(&mut response).await;
+            upgraded = Some(result.map_err(|error| self.broken(lease, &error))?);
         }
         let (mut head, body) = response.into_parts();
         prepare_response(&mut head, is_handshake)
-            .map_err(|reason| Error::Failed(reason, cause(reason)))?;
+            .map_err(|reason| Error::Failed(reason, self.cause(lease, reason)))?;
         Ok(match upgraded {
             None => {
                 let is_event_stream = wants_events && has_event_stream(&head);
-                let route = Route { upstream, lease };
-                let body = self.stream(route, body, is_event_stream, reset.clone());
+                let body = self.stream(route, reuse, body, is_event_stream, reset);
                 Response::from_parts(head, body).into()
             }
             Some(upgraded) => Reply {
                 response: Response::from_parts(head, full("")),
-                upgrade: Some((upgraded, lease)),
+                upgrade: Some((upgraded, route.lease)),
             },
         })
     }
 
-    /// Keeps a route open for as long as the returned body exists. This needs a task, because
-    /// nothing polls the body while the client is stalled.
+    /// Writes a request. If the app turns out to have closed the connection before any of it was
+    /// written, uses a new one.
+    async fn transmit(
+        &self,
+        upstream: &mut Upstream,
+        lease: &Lease,
+        request: Request<Body>,
+    ) -> Result<Response<Incoming>, Error> {
+        let mut result = upstream.send(request).await;
+        if let Err(error) = &mut result
+            && lease.peer.is_none()
+            && let Some(request) = error.take_message()
+        {
+            let retry = async {
+                let unavailable =
+                    |it| Error::Unavailable(self.cause(lease, self.cannot_connect(&it)));
+                *upstream = self.app.connect().await.map_err(unavailable)?;
+                Ok::<_, Error>(upstream.send(request).await)
+            };
+            result = Box::pin(retry).await?;
+        }
+        result.map_err(|error| self.broken(lease, error.error()))
+    }
+
+    fn cause(&self, lease: &Lease, reason: impl Display) -> Cause {
+        let peer = lease.peer.as_ref().map(|peer| &peer.node);
+        Cause::new(peer.unwrap_or(&self.config.node.id), reason)
+    }
+
+    fn broken(&self, lease: &Lease, error: &hyper::Error) -> Error {
+        let other_end = if lease.peer.is_some() {
+            "it"
+        } else {
+            "its app"
+        };
+        let error = with_sources(error);
+        let reason = format!("the connection to {other_end} failed: {error}");
+        Error::Failed("the connection to it failed", self.cause(lease, reason))
+    }
+
+    /// Keeps a route open for as long as the returned body needs it.
     fn stream(
         self: &Arc<Self>,
         route: Route,
-        body: Incoming,
+        reuse: Reuse,
+        mut body: Incoming,
         is_event_stream: bool,
-        reset: CancellationToken,
+        reset: &CancellationToken,
     ) -> Body {
+        // Most bodies arrive together with their head.
+        let first = body.frame().now_or_never().flatten();
+        if body.is_end_stream() && route.upstream.is_ready() && !matches!(first, Some(Err(_))) {
+            self.keep(route.upstream, route.lease.peer, route.usage, reuse);
+            let data = first.and_then(|frame| frame.ok()?.into_data().ok());
+            return full(data.unwrap_or_default());
+        }
         let (mut end, ended) = oneshot::channel::<()>();
-        let this = Arc::clone(self);
+        let (this, reset) = (Arc::clone(self), reset.clone());
+        // Only a task can watch the lease, because nothing polls the body while the client is stalled.
         self.tasks.spawn(async move {
-            let Route { upstream, lease } = route;
+            let Route {
+                mut upstream,
+                lease,
+                usage,
+            } = route;
             tokio::select! {
                 () = lease.overdue(is_event_stream) => if is_event_stream {
                     // End the body before `upstream` is dropped, which would make it fail.
@@ -294,17 +388,36 @@ impl Forwarder {
                 } else {
                     reset.cancel();
                 },
-                () = end.closed() => if let Some(peer) = &lease.peer {
-                    this.peers.recycle(&peer.node, upstream).await;
+                () = end.closed() => if reuse != Reuse::Nobody
+                    && let Ok(Ok(())) = timeout(SETTLE_TIMEOUT, upstream.ready()).await
+                {
+                    this.keep(upstream, lease.peer, usage, reuse);
                 },
             }
         });
+        if body.is_end_stream() && first.is_none() {
+            // A body of unknown length would be sent in chunks.
+            return owning(body, ended);
+        }
+        let frames = stream::iter(first).chain(BodyStream::new(body));
         if is_event_stream {
             // A client discards an incomplete event, so the stream can end anywhere.
-            let frames = BodyStream::new(body).take_until(ended);
-            return Body::new(StreamBody::new(frames));
+            return Body::new(StreamBody::new(frames.take_until(ended)));
         }
-        owning(body, ended)
+        owning(StreamBody::new(frames), ended)
+    }
+
+    /// Keeps a connection whose exchange is complete, if it may be reused.
+    fn keep(&self, mut upstream: Upstream, peer: Option<PeerId>, usage: Usage, reuse: Reuse) {
+        match (peer, usage, reuse) {
+            (_, _, Reuse::Nobody) | (_, Usage::Stream, _) => {}
+            (Some(peer), ..) => self.peers.keep(peer, upstream),
+            (None, _, Reuse::Anyone) => self.app.keep(upstream),
+            (None, Usage::Request(origin), Reuse::SameOrigin) => {
+                upstream.reserved_for = Some(origin);
+                self.app.keep(upstream);
+            }
+        }
     }
 
     /// Relays a WebSocket until it ends, or until its lease is revoked.

@@ -6,6 +6,7 @@ use ringpost_cluster::ring::view::{PeerId, View};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
+use crate::capacity::Slot;
 use crate::cluster::Cluster;
 use crate::holder::Hold;
 use crate::rules::target::{is_gone, is_stopping};
@@ -21,16 +22,24 @@ pub struct Lease {
     pub hold: Option<Hold>,
     /// When a lease without a hold was first seen to be revoked.
     revoked_at: OnceLock<Instant>,
+    /// Set for a stream.
+    _slot: Option<Slot>,
     _in_progress: TaskTrackerToken,
 }
 
 impl Lease {
-    pub fn new(cluster: &Arc<Cluster>, peer: Option<PeerId>, hold: Option<Hold>) -> Self {
+    pub fn new(
+        cluster: &Arc<Cluster>,
+        peer: Option<PeerId>,
+        hold: Option<Hold>,
+        slot: Option<Slot>,
+    ) -> Self {
         Self {
             cluster: Arc::clone(cluster),
             peer,
             hold,
             revoked_at: OnceLock::new(),
+            _slot: slot,
             _in_progress: cluster.in_progress.token(),
         }
     }

@@ -21,7 +21,8 @@
 //! 2. `cluster` joins the cluster, checks the app, and passes each view to the `holder`.
 //! 3. `ports` accepts requests from clients, from the app, and from other nodes.
 //! 4. `forward` takes a request to its target. It arrives on a `downstream` connection, and leaves
-//!    on an `upstream` one, to the app or to one of the `peers`. A `lease` says for how long.
+//!    on an `upstream` one, to the `app` or to one of the `peers`. A `lease` says for how long, and
+//!    `capacity` whether there is room.
 //! 5. `tunnel` relays a WebSocket once the app has accepted it.
 //! 6. `error_log` and [`metrics`] tell the operator what went wrong.
 //! 7. `node` starts all of this, and stops it.
@@ -33,6 +34,8 @@
     reason = "not a public API"
 )]
 
+mod app;
+mod capacity;
 mod cluster;
 mod config;
 mod downstream;

@@ -17,6 +17,8 @@ use ringpost_net::listen::addresses::{BindError, BoundSocket, Ready};
 use ringpost_net::peer::{self, Command, GossipDriver, PeerGate};
 use ringpost_net::runtime::clock::{Clock as _, SystemClock};
 use ringpost_net::runtime::controls::ProcessControls;
+use ringpost_net::runtime::local_ports;
+use ringpost_net::runtime::process::open_files_max;
 use ringpost_net::runtime::supervisor::Supervisor;
 use ringpost_net::runtime::tasks::Tasks;
 use ringpost_net::runtime::threads::Threads;
@@ -24,8 +26,10 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+use crate::app::App;
+use crate::capacity::Capacity;
 use crate::cluster::Cluster;
-use crate::config::ProxyConfig;
+use crate::config::{AppAddress, ProxyConfig};
 use crate::error_log::ErrorLog;
 use crate::forward::Forwarder;
 use crate::peers::Peers;
@@ -106,8 +110,11 @@ impl ProxyNode {
         let counters = Arc::clone(&cluster.counters);
         let supervisor = Arc::new(Supervisor::new(ready.id.clone(), counters, halt));
         let tasks = Tasks::supervised(&supervisor);
+        let app_needs_ports = matches!(config.upstream, AppAddress::Tcp(_));
         let forwarder = Arc::new(Forwarder {
             errors: ErrorLog::new(ready.id.clone(), Arc::clone(&cluster.metrics)),
+            app: App::new(config.upstream.clone()),
+            capacity: Capacity::new(open_files_max(), local_ports::count(), app_needs_ports),
             config,
             cluster,
             peers: Arc::new(Peers::new(Arc::clone(&gate))),
@@ -180,14 +187,16 @@ impl ProxyNode {
             let Forwarder {
                 config,
                 cluster,
+                app,
                 peers,
                 gauges,
                 ..
             } = &*forwarder;
             tokio::join!(
                 cluster.follow(views),
-                cluster.watch_app(config, &gossip),
+                cluster.watch_app(config, app, &gossip),
                 cluster.join(config, &gossip),
+                app.expire(),
                 peers.expire(),
                 files.follow(&cluster.counters, gauges, reloads, async || {}),
             );

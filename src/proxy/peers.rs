@@ -12,7 +12,7 @@
 //! | `ASK /`, with a question about holds | 200 with its answer, or nil |
 //! | `SURVEY /`, with an operator's survey | 200 with a report |
 //!
-//! Bodies are in `MessagePack`.
+//! An offer's query is the request's origin, unless it is for a stream. Bodies are in `MessagePack`.
 
 use std::collections::HashMap;
 use std::io;
@@ -27,20 +27,23 @@ use hyper::{Request, Response, StatusCode};
 use ringpost_base::config::millis;
 use ringpost_base::id::NodeId;
 use ringpost_base::util::lock::locked;
-use ringpost_cluster::ring::view::Member;
+use ringpost_cluster::ring::view::{Member, PeerId};
 use ringpost_net::peer::{PeerGate, raw};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::Semaphore;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::sleep;
 
 use crate::error::{Body, full, with_sources};
+use crate::rules::reuse::{Origin, Usage};
 use crate::rules::target::{Key, Refusal, Target};
 use crate::socket::configure_peer;
-use crate::upstream::Upstream;
+use crate::upstream::{Pool, Upstream};
 
-/// How long an unused connection to a peer is kept. This bounds their number by the recent load.
-const IDLE_MAX: Duration = Duration::from_secs(2);
+/// How long an unused connection to a peer is kept. A new one costs two more round trips and a TLS
+/// handshake. The peer closes it after 75 s.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum number of new connections in progress to one peer. Further requests wait. A peer evicts
 /// unfinished handshakes beyond a few hundred, which a wave of reconnecting clients would exceed.
 const DIALS_MAX: usize = 64;
@@ -52,11 +55,20 @@ const REASON: HeaderName = HeaderName::from_static("reason");
 /// What a peer wants.
 #[derive(Debug)]
 pub enum Call {
-    /// The second field is the node that named this one, if any.
-    Offer(Target, Option<NodeId>),
+    Offer(Offer),
+    /// The second field is the referrer, as in an offer.
     Locate(Key, Option<NodeId>),
     Ask,
     Survey,
+}
+
+/// What a node needs to know about a request in order to accept it.
+#[derive(Debug, Clone)]
+pub struct Offer {
+    pub target: Target,
+    /// The node that has just refused the request and named this one, if any.
+    pub referrer: Option<NodeId>,
+    pub usage: Usage,
 }
 
 impl Call {
@@ -66,9 +78,17 @@ impl Call {
             None => format!("/keys/{hash}"),
         };
         let (method, path) = match self {
-            Self::Offer(Target::Key(key), referrer) => ("OFFER", of_key(*key, referrer)),
-            Self::Offer(Target::Node(id), _) => ("OFFER", format!("/nodes/{id}")),
-            Self::Offer(Target::Any, _) => ("OFFER", "/any".to_owned()),
+            Self::Offer(offer) => {
+                let path = match &offer.target {
+                    Target::Key(key) => of_key(*key, &offer.referrer),
+                    Target::Node(id) => format!("/nodes/{id}"),
+                    Target::Any => "/any".to_owned(),
+                };
+                match offer.usage {
+                    Usage::Stream => ("OFFER", path),
+                    Usage::Request(Origin(origin)) => ("OFFER", format!("{path}?{origin}")),
+                }
+            }
             Self::Locate(key, referrer) => ("LOCATE", of_key(*key, referrer)),
             Self::Ask => ("ASK", "/".to_owned()),
             Self::Survey => ("SURVEY", "/".to_owned()),
@@ -83,15 +103,24 @@ impl Call {
         let (kind, name) = (segments.next()?, segments.next().unwrap_or_default());
         let referrer = segments.next().map(NodeId::new).transpose().ok()?;
         let key = || name.parse().ok().map(Key);
-        Some(match (request.method().as_str(), kind) {
-            ("OFFER", "keys") => Self::Offer(Target::Key(key()?), referrer),
-            ("OFFER", "nodes") => Self::Offer(Target::Node(NodeId::new(name).ok()?), None),
-            ("OFFER", "any") => Self::Offer(Target::Any, None),
-            ("LOCATE", "keys") => Self::Locate(key()?, referrer),
-            ("ASK", "") => Self::Ask,
-            ("SURVEY", "") => Self::Survey,
+        let target = match (request.method().as_str(), kind) {
+            ("OFFER", "keys") => Target::Key(key()?),
+            ("OFFER", "nodes") => Target::Node(NodeId::new(name).ok()?),
+            ("OFFER", "any") => Target::Any,
+            ("LOCATE", "keys") => return Some(Self::Locate(key()?, referrer)),
+            ("ASK", "") => return Some(Self::Ask),
+            ("SURVEY", "") => return Some(Self::Survey),
             _ => return None,
-        })
+        };
+        let usage = match request.uri().query() {
+            Some(origin) => Usage::Request(Origin(origin.parse().ok()?)),
+            None => Usage::Stream,
+        };
+        Some(Self::Offer(Offer {
+            target,
+            referrer,
+            usage,
+        }))
     }
 }
 
@@ -153,12 +182,11 @@ pub async fn read_message<T: DeserializeOwned>(body: Incoming) -> io::Result<T> 
 /// The connections to other nodes.
 pub struct Peers {
     gate: Arc<PeerGate>,
-    peers: Mutex<HashMap<NodeId, Peer>>,
+    peers: Mutex<HashMap<PeerId, Peer>>,
 }
 
 struct Peer {
-    /// The unused connections, oldest first, with the time of their last use.
-    idle: Vec<(Instant, Upstream)>,
+    idle: Pool,
     dials: Arc<Semaphore>,
 }
 
@@ -179,7 +207,7 @@ impl Peers {
             ))
         })?;
         if let Err(refusal) = decode_verdict(&response) {
-            self.keep(&peer.id, upstream);
+            self.keep(peer.into(), upstream);
             return Err(refusal);
         }
         Ok(upstream)
@@ -194,7 +222,7 @@ impl Peers {
     ) -> io::Result<T> {
         let (upstream, response) = self.call(peer, call, encode_message(message)).await?;
         let reply = read_message(response.into_body()).await?;
-        self.keep(&peer.id, upstream);
+        self.keep(peer.into(), upstream);
         Ok(reply)
     }
 
@@ -204,49 +232,41 @@ impl Peers {
         call: &Call,
         body: Bytes,
     ) -> io::Result<(Upstream, Response<Incoming>)> {
-        let (idle, dials) = self.with(&peer.id, |peer| (peer.idle.pop(), Arc::clone(&peer.dials)));
+        let (idle, dials) = self.with(peer.into(), |peer| {
+            (peer.idle.take(None), Arc::clone(&peer.dials))
+        });
         // If the connection has broken since its last use, the peer may still be up.
-        if let Some((_, mut upstream)) = idle
+        if let Some(mut upstream) = idle
             && let Ok(response) = upstream.send(call.to_request(body.clone())).await
         {
             return Ok((upstream, response));
         }
         let _permit = dials.acquire().await;
-        let socket = configure_peer(raw::connect(&self.gate, peer).await?)?;
+        let socket = configure_peer(Box::pin(raw::connect(&self.gate, peer)).await?)?;
         let mut upstream = Upstream::new(socket).await?;
         let response = upstream.send(call.to_request(body)).await;
-        Ok((upstream, response.map_err(io::Error::other)?))
-    }
-
-    /// Keeps a connection for the next call, if its last request ends cleanly and soon.
-    pub async fn recycle(&self, peer: &NodeId, mut upstream: Upstream) {
-        if let Ok(Ok(())) = timeout(IDLE_MAX, upstream.ready()).await {
-            self.keep(peer, upstream);
-        }
+        let response = response.map_err(|error| io::Error::other(error.into_error()))?;
+        Ok((upstream, response))
     }
 
     /// Keeps a connection for the next call.
-    pub fn keep(&self, peer: &NodeId, upstream: Upstream) {
-        self.with(peer, |peer| peer.idle.push((Instant::now(), upstream)));
+    pub fn keep(&self, peer: PeerId, upstream: Upstream) {
+        self.with(peer, |peer| peer.idle.put(upstream));
     }
 
-    fn with<R>(&self, id: &NodeId, f: impl FnOnce(&mut Peer) -> R) -> R {
-        f(locked(&self.peers)
-            .entry(id.clone())
-            .or_insert_with(|| Peer {
-                idle: Vec::new(),
-                dials: Arc::new(Semaphore::new(DIALS_MAX)),
-            }))
+    fn with<R>(&self, id: PeerId, f: impl FnOnce(&mut Peer) -> R) -> R {
+        f(locked(&self.peers).entry(id).or_insert_with(|| Peer {
+            idle: Pool::new(IDLE_TIMEOUT),
+            dials: Arc::new(Semaphore::new(DIALS_MAX)),
+        }))
     }
 
     /// Closes idle connections, and forgets the peers that are not in use. Never returns.
     pub async fn expire(&self) {
         loop {
-            sleep(IDLE_MAX).await;
+            sleep(SWEEP_INTERVAL).await;
             locked(&self.peers).retain(|_, peer| {
-                peer.idle
-                    .retain(|(used_at, _)| used_at.elapsed() < IDLE_MAX);
-                !peer.idle.is_empty() || Arc::strong_count(&peer.dials) > 1
+                peer.idle.expire().is_some() || Arc::strong_count(&peer.dials) > 1
             });
         }
     }

@@ -1,24 +1,31 @@
 //! One socket type for clients, peers and the app, and the TCP options of each.
 
-use std::io;
+use std::io::{self, IoSlice};
+use std::net::SocketAddr;
+use std::path::Path;
 use std::pin::Pin;
 use std::sync::Mutex;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use ringpost_base::tls::poll_write_parts;
 use ringpost_base::util::lock::locked;
 use ringpost_net::listen::accept::limit_unsent_bytes;
 use ringpost_net::peer::connection::PeerStream;
+use ringpost_net::runtime::local_ports;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf, Ready};
-use tokio::net::{TcpStream, lookup_host};
+use tokio::net::TcpStream;
 
-/// The kernel's receive buffer, which Linux doubles. It would otherwise grow to megabytes on every
-/// hop behind a stalled reader. This size allows about 5 MB/s at a round trip time of 25 ms.
+/// The kernel's receive buffer for the app's and the peers' sockets, which Linux doubles. It would
+/// otherwise grow to megabytes on every hop behind a stalled client. Those hops are short, so this
+/// does not limit their speed.
 const RECEIVE_BUFFER_BYTES: usize = 128 * 1024;
+/// The most that is read from a socket at once. Smaller reads cost large bodies twice the CPU.
+pub const BUFFER_BYTES: usize = 64 * 1024;
 
-/// A TCP connection, with or without TLS.
+/// A TCP connection, with or without TLS, or a Unix socket.
 pub type Socket = Box<dyn Stream>;
 
 type Polled<T> = Poll<io::Result<T>>;
@@ -63,22 +70,27 @@ fn limit_buffers(tcp: &TcpStream) -> io::Result<()> {
     SockRef::from(tcp).set_recv_buffer_size(RECEIVE_BUFFER_BYTES)
 }
 
-/// Connects to the app at `host:port`. The caller is responsible for applying a timeout.
-pub async fn connect_to_app(address: &str) -> io::Result<Socket> {
-    let mut errors = Vec::new();
-    for address in lookup_host(address).await? {
-        match TcpStream::connect(address).await {
-            Ok(tcp) => {
-                tcp.set_nodelay(true)?;
-                limit_buffers(&tcp)?;
-                return Ok(Box::new(ringpost_base::tls::Socket::Left(tcp)));
-            }
-            Err(error) => errors.push(error),
-        }
+#[cfg(unix)]
+impl Stream for tokio::net::UnixStream {
+    fn tcp(&self) -> Option<&TcpStream> {
+        None
     }
-    // On a machine without IPv6, the second address of `localhost` looks like exhaustion.
-    let error = errors.into_iter().min_by_key(is_exhaustion);
-    Err(error.unwrap_or_else(|| io::ErrorKind::NotFound.into()))
+}
+
+/// Connects to the app. The caller is responsible for applying a timeout.
+pub async fn connect_tcp(address: SocketAddr) -> io::Result<Socket> {
+    let tcp = local_ports::connect(address).await?;
+    tcp.set_nodelay(true)?;
+    limit_buffers(&tcp)?;
+    Ok(Box::new(ringpost_base::tls::Socket::Left(tcp)))
+}
+
+/// Connects to the app's Unix socket.
+pub async fn connect_unix(path: &Path) -> io::Result<Socket> {
+    #[cfg(unix)]
+    return Ok(Box::new(tokio::net::UnixStream::connect(path).await?));
+    #[cfg(not(unix))]
+    Err(io::ErrorKind::Unsupported.into())
 }
 
 /// Returns whether connecting failed because this machine is out of ports or file descriptors.
@@ -88,10 +100,12 @@ pub fn is_exhaustion(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::AddrNotAvailable || OUT_OF_FILES.contains(&error.raw_os_error())
 }
 
-/// Sets up a client's socket.
+/// Sets up a client's socket. Its receive buffer must be free to grow, or it would limit the uploads
+/// of a distant client.
 pub fn configure_client(tcp: &TcpStream) -> io::Result<()> {
     keep_alive(tcp, Duration::from_secs(60), Duration::from_secs(15))?;
-    limit_buffers(tcp)
+    limit_unsent_bytes(tcp);
+    Ok(())
 }
 
 /// Sets up a socket between two nodes.
@@ -129,6 +143,19 @@ impl AsyncWrite for Lent<'_> {
         Pin::new(&mut *locked(self.0)).poll_write(cx, buf)
     }
 
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        parts: &[IoSlice<'_>],
+    ) -> Polled<usize> {
+        poll_write_parts(&mut *locked(self.0), cx, parts)
+    }
+
+    /// Otherwise, hyper copies every body into a buffer of its own.
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled<()> {
         Pin::new(&mut *locked(self.0)).poll_flush(cx)
     }
@@ -158,6 +185,19 @@ impl AsyncWrite for IgnoreWriteErrors {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Polled<usize> {
         let written = Pin::new(&mut self.0).poll_write(cx, buf);
         written.map(|result| Ok(result.unwrap_or(buf.len())))
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        parts: &[IoSlice<'_>],
+    ) -> Polled<usize> {
+        let all = |_| parts.iter().map(|part| part.len()).sum();
+        poll_write_parts(&mut self.0, cx, parts).map(|result| Ok(result.unwrap_or_else(all)))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled<()> {

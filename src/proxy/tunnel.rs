@@ -14,12 +14,15 @@ use tokio::io::{AsyncRead as _, AsyncWrite as _, ReadBuf};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::rules::frames::{Frames, close_frame};
-use crate::socket::Socket;
+use crate::socket::{BUFFER_BYTES, Socket};
 
 /// How long a connection has to finish once its key is released, or once one side has ended it.
 pub const GRACE: Duration = Duration::from_secs(5);
-/// The size of one read, which is also the most plaintext that a TLS record holds.
-const READ_BYTES_MAX: usize = 16 * 1024;
+/// The size of a read for a socket that has yet to take [`WARM_UP_BYTES`]. It bounds what a client
+/// that never reads can make us keep.
+const FIRST_READ_BYTES: usize = 16 * 1024;
+/// More than the kernel buffers for such a client.
+const WARM_UP_BYTES: u64 = 1024 * 1024;
 /// How much of its current frame a closing tunnel keeps for a side that is not reading. That lets it
 /// get past the frame, and on to the other side's Close frame.
 const READ_AHEAD_BYTES_MAX: usize = 128 * 1024;
@@ -51,8 +54,8 @@ struct End {
     /// Bytes that the socket has not taken yet.
     unsent: Bytes,
     needs_flush: bool,
-    /// Whether the socket has taken any bytes since this was last cleared.
-    has_progressed: bool,
+    /// How many bytes the socket has taken.
+    written: u64,
     /// Whether our Close frame has replaced the rest of the other end's frames.
     is_cut_off: bool,
     /// Whether writing has been shut down, or failed. The socket may still have data to read, such
@@ -96,7 +99,7 @@ impl Tunnel {
     pub async fn close(&mut self, deadline: Instant, mut hold: Option<impl Sized>) {
         let closing = async {
             loop {
-                self.client.has_progressed = false;
+                let written = self.client.written;
                 let polling = poll_fn(|cx| {
                     let is_clean = self.poll(true, cx).map(|()| true);
                     hold.take_if(|_| self.server.has_ended && self.server.is_shut);
@@ -111,7 +114,7 @@ impl Tunnel {
                     return is_clean;
                 }
                 let client = &mut self.client;
-                client.is_shut |= !client.can_take_more() && !client.has_progressed;
+                client.is_shut |= !client.can_take_more() && client.written == written;
             }
         };
         if timeout_at(deadline, closing).await != Ok(true) {
@@ -154,7 +157,7 @@ impl End {
             // Copy the bytes, or they would keep hyper's whole buffer alive.
             unsent: Bytes::copy_from_slice(unsent),
             needs_flush: false,
-            has_progressed: false,
+            written: 0,
             is_cut_off: false,
             is_shut: false,
         }
@@ -184,7 +187,8 @@ impl End {
         is_closing: bool,
         cx: &mut Context<'_>,
     ) -> Poll<()> {
-        let mut storage = [MaybeUninit::uninit(); READ_BYTES_MAX];
+        #[expect(clippy::large_stack_arrays, reason = "a thread has 2 MiB, and no tunnel pays")]
+        let mut storage = [MaybeUninit::uninit(); BUFFER_BYTES];
         loop {
             let is_flushed = self.poll_flush(cx).is_ready();
             let seeks_boundary = is_closing && !self.is_cut_off;
@@ -201,7 +205,12 @@ impl End {
             if source.has_ended {
                 return Poll::Ready(());
             }
-            let mut len = READ_BYTES_MAX;
+            let is_warm = self.written >= WARM_UP_BYTES;
+            let mut len = if is_warm {
+                BUFFER_BYTES
+            } else {
+                FIRST_READ_BYTES
+            };
             if seeks_boundary {
                 len = len.min(source.frames.safe_read_len());
             }
@@ -229,7 +238,8 @@ impl End {
     fn poll_write(&mut self, bytes: &[u8], cx: &mut Context<'_>) -> Poll<usize> {
         if !self.is_shut {
             if let Ok(written @ 1..) = ready!(Pin::new(&mut self.socket).poll_write(cx, bytes)) {
-                (self.needs_flush, self.has_progressed) = (true, true);
+                self.needs_flush = true;
+                self.written += written as u64;
                 return Poll::Ready(written);
             }
             self.is_shut = true;

@@ -1,34 +1,30 @@
-//! Outgoing HTTP connections, to the app and to [other nodes](crate::peers).
-//!
-//! A request must never be repeated once an app may have seen it. So it is only written to a
-//! connection that has just been shown to work, and any failure before that is safe to retry. A
-//! connection to the app is new, and serves one request. A reused one might be closing at that very
-//! moment, and we could not tell that from a crash.
+//! Outgoing HTTP connections, to the [app](crate::app) and to [other nodes](crate::peers).
 
+use std::collections::VecDeque;
 use std::io;
 use std::time::Duration;
 
 use hyper::body::Incoming;
-use hyper::client::conn::http1;
-use hyper::header::{CONNECTION, HOST};
+use hyper::client::conn::{TrySendError, http1};
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
-use tokio::time::timeout;
+use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::config::ProxyConfig;
-use crate::error::{Body, full};
-use crate::socket::{IgnoreWriteErrors, Socket, connect_to_app};
+use crate::error::Body;
+use crate::rules::reuse::Origin;
+use crate::socket::{BUFFER_BYTES, IgnoreWriteErrors, Socket};
 use crate::tunnel::Upgraded;
 
-/// Timeout for connecting to the app, which only expires if its listen backlog is full.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// The most that a connection buffers in each direction, and so the largest response head.
-const BUFFER_BYTES_MAX: usize = 64 * 1024;
+/// Maximum number of idle connections to one destination. Beyond that, the oldest is closed. They
+/// must fit in the ports that [`capacity`](crate::capacity) keeps free.
+const IDLE_MAX: usize = 512;
 
 /// An HTTP/1.1 client connection, which closes when it is dropped.
 pub struct Upstream {
     sender: http1::SendRequest<Body>,
+    /// Set once only this origin may use the connection.
+    pub reserved_for: Option<Origin>,
     _driver: AbortOnDropHandle<hyper::Result<()>>,
 }
 
@@ -37,18 +33,21 @@ impl Upstream {
         let (sender, connection) = http1::Builder::new()
             .preserve_header_case(true)
             .title_case_headers(true)
-            .max_buf_size(BUFFER_BYTES_MAX)
+            // This is also the largest response head.
+            .max_buf_size(BUFFER_BYTES)
             .handshake(TokioIo::new(IgnoreWriteErrors(socket)))
             .await
             .map_err(io::Error::other)?;
         Ok(Self {
             sender,
+            reserved_for: None,
             _driver: AbortOnDropHandle::new(tokio::spawn(connection.with_upgrades())),
         })
     }
 
-    pub async fn to_app(config: &ProxyConfig) -> io::Result<Self> {
-        Self::new(timeout(CONNECT_TIMEOUT, connect_to_app(&config.upstream)).await??).await
+    /// Returns whether the previous exchange is complete, and the connection is still open.
+    pub fn is_ready(&self) -> bool {
+        self.sender.is_ready()
     }
 
     /// Waits until the previous exchange is complete, or fails if the connection has closed.
@@ -56,10 +55,15 @@ impl Upstream {
         self.sender.ready().await
     }
 
-    /// Sends a request, and returns as soon as the head of its response has arrived.
-    pub async fn send(&mut self, request: Request<Body>) -> hyper::Result<Response<Incoming>> {
-        self.ready().await?;
-        self.sender.send_request(request).await
+    /// Sends a request, and returns as soon as the head of its response has arrived. The error
+    /// contains the request if none of it was written.
+    pub async fn send(
+        &mut self,
+        request: Request<Body>,
+    ) -> Result<Response<Incoming>, TrySendError<Request<Body>>> {
+        // If the connection has closed, sending reports that too.
+        let _ = self.ready().await;
+        self.sender.try_send_request(request).await
     }
 
     /// Takes the socket back from hyper, after it has returned this 101 response.
@@ -74,24 +78,48 @@ impl Upstream {
     }
 }
 
-/// Checks the app once, and fails if it is not healthy.
-pub async fn check_app(config: &ProxyConfig) -> io::Result<()> {
-    let mut app = Upstream::to_app(config).await?;
-    let Some(path) = &config.health_path else {
-        return Ok(());
-    };
-    let request = Request::get(path)
-        .header(HOST, &config.upstream)
-        .header(CONNECTION, "close");
-    let request = request.body(full("")).map_err(io::Error::other)?;
-    let response = app.send(request).await.map_err(io::Error::other)?;
-    let status = response.status();
-    if !status.is_success() && !status.is_redirection() {
-        return Err(io::Error::other(format!("{path} returned {status}")));
+/// The idle connections to one destination.
+pub struct Pool {
+    /// Oldest first, with the time at which each expires.
+    idle: VecDeque<(Instant, Upstream)>,
+    idle_timeout: Duration,
+}
+
+impl Pool {
+    pub fn new(idle_timeout: Duration) -> Self {
+        let idle = VecDeque::new();
+        Self { idle, idle_timeout }
     }
-    // Hanging up on the body would make many apps log an error.
-    discard(response.into_body()).await;
-    Ok(())
+
+    pub fn put(&mut self, upstream: Upstream) {
+        if self.idle.len() >= IDLE_MAX {
+            self.idle.pop_front();
+        }
+        let expires_at = Instant::now() + self.idle_timeout;
+        self.idle.push_back((expires_at, upstream));
+    }
+
+    /// Takes an open connection that is reserved for `origin`, or else one that is not reserved. It
+    /// is the most recently used, which lets the surplus expire.
+    pub fn take(&mut self, origin: Option<Origin>) -> Option<Upstream> {
+        self.expire();
+        loop {
+            let find = |origin| self.idle.iter().rposition(|it| it.1.reserved_for == origin);
+            let (_, upstream) = self.idle.remove(find(origin).or_else(|| find(None))?)?;
+            if !upstream.sender.is_closed() {
+                return Some(upstream);
+            }
+        }
+    }
+
+    /// Closes the connections that have expired, and returns when the next one will.
+    pub fn expire(&mut self) -> Option<Instant> {
+        let now = Instant::now();
+        while self.idle.front()?.0 <= now {
+            self.idle.pop_front();
+        }
+        self.idle.front().map(|(expires_at, _)| *expires_at)
+    }
 }
 
 /// Reads a body to its end, or until it fails.

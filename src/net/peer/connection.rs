@@ -30,6 +30,7 @@ use tower_service::Service;
 use super::keepalive::{Activity, enable_tcp_keepalive};
 use super::{PeerGate, Purpose};
 use crate::credentials::AuthenticatedPeer;
+use crate::runtime::local_ports;
 
 /// Timeout for opening a connection, including the TLS handshake. Without it, an attempt could
 /// outlive the request that started it.
@@ -221,7 +222,17 @@ pub async fn connect_tcp(gate: &PeerGate, address: &str, limit: Duration) -> io:
         gate.reject(denied, reason);
         return Err(io::Error::new(ErrorKind::PermissionDenied, reason));
     }
-    let stream = timeout(limit, TcpStream::connect(allowed.as_slice())).await??;
+    let connecting = async {
+        let mut result = Err(io::Error::from(ErrorKind::NotFound));
+        for address in allowed {
+            result = local_ports::connect(address).await;
+            if result.is_ok() {
+                break;
+            }
+        }
+        result
+    };
+    let stream = timeout(limit, connecting).await??;
     // Don't let Nagle's algorithm delay small batches.
     stream.set_nodelay(true)?;
     Ok(stream)

@@ -4,6 +4,7 @@
 pub mod clock;
 pub mod controls;
 mod cpu_time;
+pub mod local_ports;
 pub mod log_queue;
 pub mod log_throttle;
 pub mod process;

@@ -12,6 +12,14 @@ pub fn count_open_files() -> Option<usize> {
     Some(entries.count().saturating_sub(1))
 }
 
+/// Returns the limit on open file descriptors, if the system has one.
+pub fn open_files_max() -> Option<u64> {
+    #[cfg(unix)]
+    return Some(rlimit::Resource::NOFILE.get().ok()?.0);
+    #[cfg(not(unix))]
+    None
+}
+
 /// Reads only from `/proc/self`, because systemd's `ProcSubset=pid` hides the rest of `/proc`.
 pub fn read_process(started_unix_ms: u64, open_fds: Option<usize>) -> ProcessReadings {
     let read = |path| fs::read_to_string(path).unwrap_or_default();
@@ -25,10 +33,7 @@ pub fn read_process(started_unix_ms: u64, open_fds: Option<usize>) -> ProcessRea
         resident_memory_bytes: status_bytes(&status, "VmRSS:"),
         virtual_memory_bytes: status_bytes(&status, "VmSize:"),
         open_fds,
-        #[cfg(unix)]
-        max_fds: open_fds.and_then(|_| Some(rlimit::Resource::NOFILE.get().ok()?.0)),
-        #[cfg(not(unix))]
-        max_fds: None,
+        max_fds: open_fds.and_then(|_| open_files_max()),
     }
 }
 

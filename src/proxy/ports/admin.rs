@@ -24,8 +24,10 @@ use crate::downstream::Exchange;
 use crate::error::{Cause, Error, full, json};
 use crate::error_log::Summary;
 use crate::forward::{Forwarder, Reply};
+use crate::peers::Offer;
 use crate::rules::headers::{Sender, prepare_request};
 use crate::rules::holds::is_counted;
+use crate::rules::reuse::{Origin, Usage};
 use crate::rules::search::ROUTE_TIMEOUT;
 use crate::rules::target::{Refusal, Target};
 use crate::upstream::discard;
@@ -59,7 +61,9 @@ impl AdminPort {
                 }
                 let (head, body) = self.readdress(request, path, sender)?;
                 let key: Vec<u8> = percent_decode_str(key).collect();
-                exchange.forward(node, head, body, Some(&key)).await
+                exchange
+                    .forward(node, head, body, Some(&key), Origin::APP)
+                    .await
             }
             ["v1", "all", ref path @ ..] => {
                 let (head, body) = self.readdress(request, &path.concat(), sender)?;
@@ -193,8 +197,12 @@ async fn send_to(
     head: Parts,
     body: Bytes,
 ) -> Result<Option<StatusCode>, Error> {
-    let target = Target::Node(member.id.clone());
-    let route = match node.offer(member, target, None).await {
+    let offer = Offer {
+        target: Target::Node(member.id.clone()),
+        referrer: None,
+        usage: Usage::Request(Origin::APP),
+    };
+    let route = match node.offer(member, offer).await {
         Ok(route) => route,
         Err(Refusal::OutOfRing) => return Ok(None),
         Err(refusal) => return Err(unreached(member, refusal)),

@@ -14,6 +14,7 @@ use crate::error::Error;
 use crate::forward::{Forwarder, Reply};
 use crate::rules::headers::{Sender, prepare_request};
 use crate::rules::key::{self, AmbiguousKey};
+use crate::rules::reuse::Origin;
 
 #[derive(Default)]
 pub struct ClientPort {
@@ -26,6 +27,7 @@ impl ClientPort {
         node: &Arc<Forwarder>,
         request: Request<Incoming>,
         sender: Sender,
+        origin: Origin,
         exchange: &mut Exchange<'_>,
     ) -> Result<Reply, Error> {
         let (mut head, body) = request.into_parts();
@@ -36,7 +38,9 @@ impl ClientPort {
         if key.is_none() && head.headers.contains_key(UPGRADE) {
             self.report_keyless_upgrade(node, head.uri.path());
         }
-        exchange.forward(node, head, body, key.as_deref()).await
+        exchange
+            .forward(node, head, body, key.as_deref(), origin)
+            .await
     }
 
     /// This usually means that `--key` is wrong, which nothing else would reveal on a single node.

@@ -19,6 +19,7 @@ use ringpost_net::listen::accept::accept_all;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::admin::AdminPort;
 use super::client::ClientPort;
@@ -27,6 +28,7 @@ use crate::error::{Error, owning};
 use crate::error_log::Summary;
 use crate::forward::{Forwarder, Reply};
 use crate::rules::headers::Sender;
+use crate::rules::reuse::Origin;
 use crate::socket::configure_client;
 
 /// Maximum number of header lines in a request. This is hyper's default.
@@ -46,7 +48,7 @@ pub struct Listener {
     port: Port,
     tls: Option<ServerTls>,
     admission: Mutex<Admission>,
-    origin: Instant,
+    started_at: Instant,
 }
 
 impl Listener {
@@ -61,7 +63,7 @@ impl Listener {
             port,
             tls,
             admission: Admission::new(&config).into(),
-            origin: Instant::now(),
+            started_at: Instant::now(),
         })
     }
 
@@ -95,7 +97,7 @@ impl Listener {
 
     /// Calls `f` with the locked admission state and the current time on its clock.
     fn admission<R>(&self, f: impl FnOnce(&mut Admission, Duration) -> R) -> R {
-        f(&mut locked(&self.admission), self.origin.elapsed())
+        f(&mut locked(&self.admission), self.started_at.elapsed())
     }
 
     /// Completes the TLS handshake, if any. Plain HTTP is accepted too, so that a probe works and
@@ -120,6 +122,8 @@ struct Connection {
     listener: Arc<Listener>,
     sender: Sender,
     verdict: AdmissionVerdict,
+    /// Random, so that no other connection to any node has it.
+    id: u64,
     /// Set once a trusted proxy's connection has become one client's WebSocket.
     websocket: OnceLock<Forwarded>,
 }
@@ -155,6 +159,7 @@ impl Connection {
                     && tcp.local_addr().is_ok_and(|own| is_loopback(own.ip())),
             },
             verdict,
+            id: rand::random(),
             websocket: OnceLock::new(),
         };
         connection.count(0, 1);
@@ -194,6 +199,14 @@ impl Connection {
             Ok(Err(error)) => tracing::debug!(from = %self.sender.ip, %error, "a handshake failed"),
             Err(_) => {}
         }
+    }
+
+    /// Tells apart the clients that share a trusted proxy's connection.
+    fn origin(&self, client: IpAddr) -> Origin {
+        Origin(match client {
+            IpAddr::V4(ip) => xxh3_64_with_seed(&ip.octets(), self.id),
+            IpAddr::V6(ip) => xxh3_64_with_seed(&ip.octets(), self.id),
+        })
     }
 
     /// Applies the limits to a request from `client`, who may be behind a trusted proxy.
@@ -247,7 +260,10 @@ impl Handler for Connection {
                 ));
             }
             let mut reply = match port {
-                Port::Client(port) => port.handle(node, request, sender, exchange).await,
+                Port::Client(port) => {
+                    let origin = self.origin(client);
+                    port.handle(node, request, sender, origin, exchange).await
+                }
                 Port::Admin(port) => port.handle(node, request, sender, exchange).await,
             }?;
             match forwarded {

@@ -66,8 +66,8 @@ impl PeerConnection {
         const INVALID: Error = Error::BadRequest("the call is invalid");
         let holder = &self.node.cluster.holder;
         let verdict = match Call::parse(&request).ok_or(INVALID)? {
-            Call::Offer(target, referrer) => {
-                let accepted = self.node.accept(&target, referrer.as_ref()).await;
+            Call::Offer(offer) => {
+                let accepted = self.node.accept(&offer).await;
                 accepted.map(|route| *locked(&self.accepted) = Some(route))
             }
             Call::Locate(key, referrer) => holder.locate(key, referrer.as_ref()),

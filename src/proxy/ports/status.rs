@@ -255,6 +255,7 @@ pub async fn metrics(node: &Forwarder) -> Response<Body> {
         ),
         ("holds", holds, HOLDS_MAX),
     ];
+    let usage = [usage, node.capacity.usage()].concat();
     metrics.expose(&mut all, &readings, &cluster.key_sources, &usage);
     let started_unix_ms = view.me().map_or(0, |me| me.generation.0);
     read_process(started_unix_ms, open_files.ok().flatten()).expose(&mut all);

@@ -11,7 +11,7 @@ use hyper::header::{
     TRANSFER_ENCODING, UPGRADE,
 };
 use hyper::http::{request, response};
-use hyper::{HeaderMap, Method, Request, StatusCode, Uri, Version};
+use hyper::{HeaderMap, Method, StatusCode, Uri, Version};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 
 /// The key by which a request was routed, percent-encoded.
@@ -132,8 +132,8 @@ pub fn prepare_response(
 }
 
 /// Returns whether a request is for server-sent events, as from a browser's `EventSource`.
-pub fn wants_event_stream<B>(request: &Request<B>) -> bool {
-    request.method() == Method::GET && tokens(request.headers(), &ACCEPT).any(is_event_stream)
+pub fn wants_event_stream(method: &Method, headers: &HeaderMap) -> bool {
+    method == Method::GET && tokens(headers, &ACCEPT).any(is_event_stream)
 }
 
 /// Returns whether a response consists of server-sent events.
@@ -231,7 +231,7 @@ fn add_upgrade(headers: &mut HeaderMap) {
 
 #[cfg(test)]
 mod tests {
-    use hyper::Response;
+    use hyper::{Request, Response};
 
     use super::*;
 

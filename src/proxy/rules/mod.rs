@@ -7,6 +7,7 @@
 //! - [`joining`] decides when a starting node may serve.
 //! - [`health`] decides when the app's checks take a node out of the ring.
 //! - [`headers`] decides which headers pass through.
+//! - [`reuse`] decides who may use a connection to the app next.
 //! - [`frames`] finds the places in a WebSocket where a Close frame fits.
 
 // Callers pass in the time and random values. See clippy.toml for the forbidden methods.
@@ -20,5 +21,6 @@ pub mod health;
 pub mod holds;
 pub mod joining;
 pub mod key;
+pub mod reuse;
 pub mod search;
 pub mod target;

@@ -1,0 +1,140 @@
+//! Connections to this node's app, and its health check.
+//!
+//! Connections are reused as far as [`reuse`](crate::rules::reuse) allows. A request is never
+//! repeated once any of it has been written, so one that crosses the app's close of an idle
+//! connection fails. The short idle timeout makes sure that we normally close first.
+
+use std::io::{self, ErrorKind};
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use hyper::header::{CONNECTION, HOST};
+use hyper::{Request, Uri};
+use ringpost_base::util::lock::locked;
+use tokio::net::lookup_host;
+use tokio::time::{Instant, sleep_until, timeout};
+
+use crate::config::AppAddress;
+use crate::error::full;
+use crate::rules::reuse::Usage;
+use crate::socket::{Socket, connect_tcp, connect_unix, is_exhaustion};
+use crate::upstream::{Pool, Upstream, discard};
+
+/// Timeout for connecting to the app, which only expires if its listen backlog is full.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long an unused connection is kept. Among common servers, gunicorn closes first, after 2 s.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
+
+pub struct App {
+    pub address: AppAddress,
+    /// What its name resolved to at the last check, starting with the address that last worked.
+    resolved: Mutex<Arc<[SocketAddr]>>,
+    pool: Mutex<Pool>,
+}
+
+impl App {
+    pub fn new(address: AppAddress) -> Self {
+        Self {
+            address,
+            resolved: Mutex::default(),
+            pool: Mutex::new(Pool::new(IDLE_TIMEOUT)),
+        }
+    }
+
+    /// Returns an idle connection if `usage` allows one, and otherwise a new one.
+    pub async fn connection(&self, usage: Usage) -> io::Result<Upstream> {
+        if let Usage::Request(origin) = usage
+            && let Some(upstream) = locked(&self.pool).take(Some(origin))
+        {
+            return Ok(upstream);
+        }
+        // This is rare, and would otherwise enlarge every request's future.
+        Box::pin(self.connect()).await
+    }
+
+    pub async fn connect(&self) -> io::Result<Upstream> {
+        Upstream::new(timeout(CONNECT_TIMEOUT, self.open_socket()).await??).await
+    }
+
+    async fn open_socket(&self) -> io::Result<Socket> {
+        if let AppAddress::Unix(path) = &self.address {
+            return connect_unix(path).await;
+        }
+        if locked(&self.resolved).is_empty() {
+            self.resolve().await?;
+        }
+        let addresses = Arc::clone(&locked(&self.resolved));
+        let mut errors = Vec::new();
+        for (index, address) in addresses.iter().enumerate() {
+            match connect_tcp(*address).await {
+                Ok(socket) => {
+                    if index > 0 {
+                        let rotated = [&addresses[index..], &addresses[..index]].concat();
+                        *locked(&self.resolved) = rotated.into();
+                    }
+                    return Ok(socket);
+                }
+                Err(error) => errors.push(error),
+            }
+        }
+        // On a machine without IPv6, the second address of `localhost` looks like exhaustion.
+        let error = errors.into_iter().min_by_key(is_exhaustion);
+        Err(error.unwrap_or_else(|| ErrorKind::NotFound.into()))
+    }
+
+    /// Looks up the app's name again. If that fails, requests keep using the known addresses.
+    async fn resolve(&self) -> io::Result<()> {
+        if let AppAddress::Tcp(name) = &self.address {
+            let mut addresses: Vec<_> = lookup_host(name).await?.collect();
+            let mut resolved = locked(&self.resolved);
+            addresses.sort_by_key(|address| Some(address) != resolved.first());
+            *resolved = addresses.into();
+        }
+        Ok(())
+    }
+
+    /// Keeps a connection whose exchange is complete for the next request.
+    pub fn keep(&self, upstream: Upstream) {
+        locked(&self.pool).put(upstream);
+    }
+
+    /// Closes idle connections. Never returns.
+    pub async fn expire(&self) {
+        loop {
+            let next = locked(&self.pool).expire();
+            sleep_until(next.unwrap_or_else(|| Instant::now() + IDLE_TIMEOUT)).await;
+        }
+    }
+
+    /// Checks the app once, on a new connection, and fails if it is not healthy.
+    pub async fn check(&self, path: Option<&Uri>) -> io::Result<()> {
+        self.resolve().await?;
+        let mut app = self.connect().await?;
+        let Some(path) = path else {
+            return Ok(());
+        };
+        let host = match &self.address {
+            AppAddress::Tcp(name) => name,
+            AppAddress::Unix(_) => "localhost",
+        };
+        let request = Request::get(path).header(HOST, host);
+        let request = request.header(CONNECTION, "close").body(full(""));
+        let response = app.send(request.map_err(io::Error::other)?).await;
+        let response = response.map_err(|error| io::Error::other(error.into_error()))?;
+        let status = response.status();
+        if !status.is_success() && !status.is_redirection() {
+            return Err(io::Error::other(format!("{path} returned {status}")));
+        }
+        // Hanging up on the body would make many apps log an error.
+        discard(response.into_body()).await;
+        Ok(())
+    }
+
+    /// Returns whether a connection failed because nothing is listening.
+    pub fn has_refused(&self, error: &io::Error) -> bool {
+        let is_unix = matches!(self.address, AppAddress::Unix(_));
+        error.kind() == ErrorKind::ConnectionRefused
+            || is_unix && error.kind() == ErrorKind::NotFound
+    }
+}

@@ -1,0 +1,139 @@
+//! Decides who may use a connection to the app after an exchange.
+//!
+//! If an app reads fewer bytes than were sent, or writes more than it announced, the rest becomes
+//! part of the next exchange. That is how request smuggling gives one client another's response.
+//! hyper closes a connection with an incomplete exchange, or with surplus bytes that have arrived.
+//! These rules cover what it cannot see.
+
+use hyper::header::{AUTHORIZATION, CONTENT_LENGTH, TRANSFER_ENCODING, UPGRADE};
+use hyper::{HeaderMap, Method, StatusCode};
+
+use super::headers::wants_event_stream;
+
+/// Stands for one client on one incoming connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Origin(pub u64);
+
+impl Origin {
+    /// All requests on admin ports, which come from the app itself.
+    pub const APP: Self = Self(0);
+}
+
+/// What kind of connection a request needs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Usage {
+    /// A new one, for a long time: the request is for a WebSocket or an event stream.
+    Stream,
+    /// Any that this origin may use.
+    Request(Origin),
+}
+
+impl Usage {
+    pub fn of(method: &Method, headers: &HeaderMap, origin: Origin) -> Self {
+        if headers.contains_key(UPGRADE) || wants_event_stream(method, headers) {
+            Self::Stream
+        } else {
+            Self::Request(origin)
+        }
+    }
+}
+
+/// Who may use a connection next.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Reuse {
+    Anyone,
+    /// The app may have ignored the request's body, and nothing would tell us. So whoever chose
+    /// those bytes can confuse only their own requests.
+    SameOrigin,
+    Nobody,
+}
+
+impl Reuse {
+    /// Judges a prepared request.
+    pub fn after_request(usage: Usage, method: &Method, headers: &HeaderMap) -> Self {
+        let expects_body = [Method::POST, Method::PUT, Method::PATCH].contains(method);
+        // Many apps respond to HEAD with a body, and ignore the body of a GET.
+        if usage == Usage::Stream || method == Method::HEAD || has_body(headers) && !expects_body {
+            Self::Nobody
+        } else if has_body(headers) || authenticates_connection(headers) {
+            Self::SameOrigin
+        } else {
+            Self::Anyone
+        }
+    }
+
+    /// Revises the verdict for the head of the response. `is_early` is true if that arrived before
+    /// the whole request had been sent.
+    #[must_use]
+    pub fn after_response(self, status: StatusCode, headers: &HeaderMap, is_early: bool) -> Self {
+        // An app that rejects a request rarely reads its body first. NTLM logs in through a 401.
+        let is_rejection = self == Self::SameOrigin && !status.is_success() && status != 401;
+        let forbids_body = [StatusCode::NO_CONTENT, StatusCode::NOT_MODIFIED].contains(&status);
+        if is_early || is_rejection || forbids_body && has_body(headers) {
+            Self::Nobody
+        } else {
+            self
+        }
+    }
+}
+
+/// Returns whether a request logs in with a scheme that lasts for the whole connection (RFC 4559).
+fn authenticates_connection(headers: &HeaderMap) -> bool {
+    let value = headers.get(AUTHORIZATION).and_then(|it| it.to_str().ok());
+    let scheme = value
+        .and_then(|it| it.split(' ').next())
+        .unwrap_or_default();
+    scheme.eq_ignore_ascii_case("NTLM") || scheme.eq_ignore_ascii_case("Negotiate")
+}
+
+/// Returns whether a message announces a body.
+pub fn has_body(headers: &HeaderMap) -> bool {
+    let length = headers.get(CONTENT_LENGTH);
+    length.is_some_and(|length| length != "0") || headers.contains_key(TRANSFER_ENCODING)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn headers(lines: &[&str]) -> HeaderMap {
+        let lines = lines.iter().map(|line| line.split_once(": ").unwrap());
+        let header = |(name, value): (&str, &str)| (name.parse().unwrap(), value.parse().unwrap());
+        lines.map(header).collect()
+    }
+
+    fn after(method: &str, lines: &[&str]) -> Reuse {
+        let (method, headers) = (method.parse().unwrap(), headers(lines));
+        let usage = Usage::of(&method, &headers, Origin(1));
+        Reuse::after_request(usage, &method, &headers)
+    }
+
+    #[test]
+    fn only_a_request_without_a_body_leaves_its_connection_to_other_clients() {
+        assert_eq!(after("GET", &[]), Reuse::Anyone);
+        assert_eq!(after("POST", &["content-length: 0"]), Reuse::Anyone);
+        assert_eq!(after("POST", &["content-length: 1"]), Reuse::SameOrigin);
+        assert_eq!(
+            after("PUT", &["transfer-encoding: chunked"]),
+            Reuse::SameOrigin
+        );
+        assert_eq!(after("GET", &["authorization: ntlm a"]), Reuse::SameOrigin);
+        assert_eq!(after("GET", &["content-length: 1"]), Reuse::Nobody);
+        assert_eq!(after("HEAD", &[]), Reuse::Nobody);
+        assert_eq!(after("GET", &["upgrade: websocket"]), Reuse::Nobody);
+    }
+
+    #[test]
+    fn a_suspicious_response_ends_the_connection() {
+        let after = |reuse: Reuse, status, lines, is_early| {
+            let status = StatusCode::from_u16(status).unwrap();
+            reuse.after_response(status, &headers(lines), is_early)
+        };
+        assert_eq!(after(Reuse::Anyone, 404, &[], false), Reuse::Anyone);
+        assert_eq!(after(Reuse::SameOrigin, 204, &[], false), Reuse::SameOrigin);
+        assert_eq!(after(Reuse::SameOrigin, 200, &[], true), Reuse::Nobody);
+        assert_eq!(after(Reuse::SameOrigin, 404, &[], false), Reuse::Nobody);
+        let with_body = ["content-length: 2"];
+        assert_eq!(after(Reuse::Anyone, 304, &with_body, false), Reuse::Nobody);
+    }
+}
