@@ -16,7 +16,7 @@ use tokio::time::sleep;
 use super::args::RemoveArgs;
 use super::outcome::{CommandResult, Failure, rejected};
 use super::output::print;
-use super::request::{Attempt, attempt, get_serve_cluster, parse_json};
+use super::request::{Attempt, attempt, get_serve_cluster};
 
 /// Delay between rounds of requests.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -25,7 +25,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use ringpost_base::util::lock::{POISONED, locked};
 use tokio::io::AsyncWriteExt as _;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::error::Error;
@@ -113,15 +113,15 @@ pub async fn serve(
     policy: Policy,
 ) {
     let (socket, upgrade) = (Mutex::new(socket), Mutex::new(None));
-    let (has_request, reset) = (CancellationToken::new(), CancellationToken::new());
-    let is_handshake = AtomicBool::new(false);
+    let reset = CancellationToken::new();
+    let (has_request, is_handshake) = (AtomicBool::new(false), AtomicBool::new(false));
     let summarize = |line| Summary {
         line,
         key: None,
         client: policy.client,
     };
     let service = service_fn(|request: Request<Incoming>| {
-        has_request.cancel();
+        has_request.store(true, Relaxed);
         is_handshake.store(request.headers().contains_key(UPGRADE), Relaxed);
         let (wants_events, version) = (
             wants_event_stream(request.method(), request.headers()),
@@ -157,10 +157,7 @@ pub async fn serve(
         .serve_connection(TokioIo::new(Lent(&socket)), service);
 
     let mut stopping = pin!(node.cluster.until(is_stopping).fuse());
-    let first_request = policy
-        .deadline
-        .map(|at| timeout_at(at, has_request.cancelled()));
-    let mut first_request = pin!(OptionFuture::from(first_request).fuse());
+    let mut first_deadline = pin!(OptionFuture::from(policy.deadline.map(sleep_until)).fuse());
     let is_intact = loop {
         tokio::select! {
             result = poll_fn(|cx| {
@@ -194,7 +191,9 @@ pub async fn serve(
                     break false;
                 }
             }
-            Some(Err(_)) = &mut first_request => return,
+            Some(()) = &mut first_deadline => if !has_request.load(Relaxed) {
+                return;
+            },
             () = reset.cancelled() => break false,
         }
     };

@@ -138,7 +138,7 @@ impl Forwarder {
             let deadline = started + search.timeout;
             let step = async {
                 if let Some(pause) = pause.take() {
-                    self.pause(&mut search, pause).await;
+                    Box::pin(self.pause(&mut search, pause)).await;
                 }
                 let (node, referrer) = (search.node.clone(), search.referrer.clone());
                 attempt(self.cluster.view(), node, referrer).await
@@ -184,7 +184,8 @@ impl Forwarder {
         if member.id != self.config.node.id {
             let slot = self.reserve(usage, Some(&member.id))?;
             let lease = Lease::new(&self.cluster, Some(member.into()), None, slot);
-            let upstream = self.call(member, &Call::Offer(offer)).await?;
+            // A local request should not pay for the size of this future.
+            let upstream = Box::pin(self.call(member, &Call::Offer(offer))).await?;
             return Ok(Route {
                 upstream,
                 lease,

@@ -67,7 +67,7 @@ impl AdminPort {
             }
             ["v1", "all", ref path @ ..] => {
                 let (head, body) = self.readdress(request, &path.concat(), sender)?;
-                broadcast(node, head, body, &exchange.summary).await
+                Box::pin(broadcast(node, head, body, &exchange.summary)).await
             }
             ["v1", "cluster"] => Ok(status::cluster(node).await.into()),
             ["v1", "log-filter"] if request.method() == Method::PUT => {
@@ -78,7 +78,7 @@ impl AdminPort {
                 let body = read_body(request.into_body(), LOG_FILTER_BYTES_MAX).await?;
                 Ok(status::set_log_filter(node, &uri, &body).await?.into())
             }
-            ["locate"] => status::locate(node, &uri).await.map(Into::into),
+            ["locate"] => Box::pin(status::locate(node, &uri)).await.map(Into::into),
             ["metrics"] => Ok(status::metrics(node).await.into()),
             _ => Err(Error::NotFound),
         }

@@ -4,6 +4,8 @@
 //! them: not under another spelling, not in a trailer, and not in a second request that the app
 //! finds where we saw a body.
 
+use std::borrow::Cow;
+use std::io::Write as _;
 use std::net::IpAddr;
 
 use hyper::header::{
@@ -27,21 +29,24 @@ const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto")
 /// The media type of server-sent events.
 pub const EVENT_STREAM: &str = "text/event-stream";
 
-/// Headers that apply to one connection only. Without `Trailer`, hyper sends no trailers. It answers
-/// `Expect` itself.
+/// Returns whether a header applies to one connection only. Without `Trailer`, hyper sends no
+/// trailers. It answers `Expect` itself.
 ///
 /// A request loses no others, even if `Connection` lists them. A client could otherwise remove what
 /// a load balancer has added, such as the user that it has authenticated.
-const HOP_BY_HOP: [&str; 8] = [
-    "connection",
-    "expect",
-    "keep-alive",
-    "proxy-connection",
-    "te",
-    "trailer",
-    "transfer-encoding",
-    "upgrade",
-];
+fn is_hop_by_hop(name: &HeaderName) -> bool {
+    matches!(
+        name.as_str(),
+        "connection"
+            | "expect"
+            | "keep-alive"
+            | "proxy-connection"
+            | "te"
+            | "trailer"
+            | "transfer-encoding"
+            | "upgrade"
+    )
+}
 
 /// The other end of the connection on which a request arrived.
 #[derive(Debug, Clone, Copy)]
@@ -79,8 +84,9 @@ pub fn prepare_request(head: &mut request::Parts, sender: Sender) -> Result<(), 
         return Err("CONNECT is not supported");
     }
 
-    remove_hop_by_hop(headers);
-    remove_reserved(headers, sender.is_trusted);
+    remove_if(headers, |name| {
+        is_hop_by_hop(name) || is_reserved(name, sender.is_trusted)
+    });
     headers.insert(HOST, host);
     add_forwarding(headers, sender);
     if is_chunked {
@@ -96,8 +102,8 @@ pub fn prepare_request(head: &mut request::Parts, sender: Sender) -> Result<(), 
 
 /// Returns the value of [`KEY`] for a key.
 pub fn encode_key(key: &[u8]) -> HeaderValue {
-    let encoded = percent_encode(key, KEY_ESCAPES).to_string();
-    encoded.try_into().expect("it is visible ASCII")
+    let encoded = Cow::from(percent_encode(key, KEY_ESCAPES));
+    HeaderValue::from_str(&encoded).expect("it is visible ASCII")
 }
 
 /// Returns the address from which a prepared request arrived at its entry node.
@@ -119,11 +125,11 @@ pub fn prepare_response(
     if headers.contains_key(TRANSFER_ENCODING) {
         headers.remove(CONTENT_LENGTH);
     }
-    let listed = tokens(headers, &CONNECTION).filter_map(|name| HeaderName::from_bytes(name).ok());
-    for name in listed.collect::<Vec<_>>() {
-        headers.remove(name);
-    }
-    remove_hop_by_hop(headers);
+    let connection: Vec<_> = headers.get_all(CONNECTION).iter().cloned().collect();
+    remove_if(headers, |name| {
+        let mut listed = connection.iter().flat_map(items);
+        is_hop_by_hop(name) || listed.any(|item| item.eq_ignore_ascii_case(name.as_ref()))
+    });
     if is_switch {
         add_upgrade(headers);
     }
@@ -176,8 +182,11 @@ fn tokens<'a>(
     headers: &'a HeaderMap,
     name: &HeaderName,
 ) -> impl Iterator<Item = &'a [u8]> + use<'a> {
-    let lines = headers.get_all(name).iter();
-    let items = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b','));
+    headers.get_all(name).iter().flat_map(items)
+}
+
+fn items(line: &HeaderValue) -> impl Iterator<Item = &[u8]> {
+    let items = line.as_bytes().split(|byte| *byte == b',');
     items.map(<[u8]>::trim_ascii)
 }
 
@@ -185,40 +194,34 @@ fn has_token(headers: &HeaderMap, name: &HeaderName, wanted: &str) -> bool {
     tokens(headers, name).any(|token| token.eq_ignore_ascii_case(wanted.as_bytes()))
 }
 
-fn remove_hop_by_hop(headers: &mut HeaderMap) {
-    for name in HOP_BY_HOP {
+fn remove_if(headers: &mut HeaderMap, is_unwanted: impl Fn(&HeaderName) -> bool) {
+    let unwanted = headers.keys().filter(|name| is_unwanted(name));
+    for name in unwanted.cloned().collect::<Vec<_>>() {
         headers.remove(name);
     }
 }
 
-/// Removes our own headers, and the forwarding headers unless the sender is a trusted proxy.
-fn remove_reserved(headers: &mut HeaderMap, is_trusted: bool) {
-    let is_reserved = |name: &&HeaderName| {
-        // Servers in the CGI tradition turn all punctuation in a name into underscores. A trusted
-        // proxy replaces only the standard spelling, so it vouches for no other.
-        let standard = name
-            .as_str()
-            .replace(|c: char| !c.is_ascii_alphanumeric(), "-");
-        let is_forwarding = standard.starts_with("x-forwarded-")
-            || ["forwarded", "x-real-ip"].contains(&standard.as_str());
-        standard.starts_with("ringpost") || is_forwarding && !(is_trusted && **name == *standard)
-    };
-    for name in headers
-        .keys()
-        .filter(is_reserved)
-        .cloned()
-        .collect::<Vec<_>>()
-    {
-        headers.remove(name);
+/// Returns whether a header is our own, or a forwarding header that no trusted proxy vouches for.
+fn is_reserved(name: &HeaderName, is_trusted: bool) -> bool {
+    let name = name.as_str();
+    if !name.starts_with(['f', 'x']) {
+        return name.starts_with("ringpost");
     }
+    // Servers in the CGI tradition turn all punctuation in a name into underscores. A trusted proxy
+    // replaces only the standard spelling, so it vouches for no other.
+    let standard = name.replace(|c: char| !c.is_ascii_alphanumeric(), "-");
+    let is_forwarding =
+        standard.starts_with("x-forwarded-") || ["forwarded", "x-real-ip"].contains(&&*standard);
+    is_forwarding && !(is_trusted && name == standard)
 }
 
 fn add_forwarding(headers: &mut HeaderMap, sender: Sender) {
-    let ip = sender.ip.to_canonical().to_string();
-    let chain: Vec<_> = tokens(headers, &FORWARDED_FOR)
-        .chain([ip.as_bytes()])
-        .collect();
-    let chain = HeaderValue::from_bytes(&chain.join(&b", "[..]));
+    let mut chain = Vec::with_capacity(64);
+    for address in tokens(headers, &FORWARDED_FOR) {
+        chain.extend([address, b", "].into_iter().flatten());
+    }
+    write!(chain, "{}", sender.ip.to_canonical()).expect("a vector takes any bytes");
+    let chain = HeaderValue::from_bytes(&chain);
     headers.insert(FORWARDED_FOR, chain.expect("its parts are header values"));
     let scheme = HeaderValue::from_static(if sender.has_tls { "https" } else { "http" });
     headers.entry(FORWARDED_PROTO).or_insert(scheme);
