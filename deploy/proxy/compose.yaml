@@ -1,5 +1,6 @@
-# Two instances of your own server, each behind a `ringpost proxy` node. Generate the cluster secret
-# as described in ../README.md, adjust the `x-app` section and the node's `command`, then run:
+# Two instances of your own server, each behind a `ringpost proxy` node. Generate the secrets as
+# described in ../README.md, adjust the `x-app` section and the node's `command`, then run:
+#   export DELIVERY_SECRET=$(cat deploy/secrets/delivery)
 #   APP_IMAGE=my-app docker compose -f deploy/proxy/compose.yaml up --build
 name: ringpost-proxy
 
@@ -13,11 +14,13 @@ x-app: &app
   image: ${APP_IMAGE:?set APP_IMAGE to the image of your server}
   restart: unless-stopped
   # Rename these to suit your server. It must listen only on loopback, because anyone who can reach
-  # it directly can forge Ringpost-From.
+  # it directly can forge Ringpost-Key.
   environment:
     HOST: 127.0.0.1
     PORT: "3000"
     ADMIN_URL: http://127.0.0.1:7201
+    # Protects the route that your instances call through /v1/keys. Remove it if there is none.
+    DELIVERY_SECRET: ${DELIVERY_SECRET:?set DELIVERY_SECRET to a random value}
   # Use a command that your image has. Compose reports an unhealthy app, but does not restart it.
   healthcheck:
     test: [CMD, curl, --fail, --silent, --max-time, "4", "http://127.0.0.1:3000/healthz"]
@@ -60,8 +63,9 @@ x-settings: &settings
   # Only a node that finds itself in this list can start a ring.
   RINGPOST_SEEDS: pod1:7101,pod2:7101
   RINGPOST_CLUSTER_SECRET_FILE: /run/secrets/cluster_secret
-  # Only the app can reach the admin port, so it needs no API key.
-  RINGPOST_ADMIN_LISTEN: 127.0.0.1:7201
+  # The app calls this on loopback without an API key. Other containers get only the health checks
+  # and /metrics, so Prometheus can scrape pod1:7201 and pod2:7201.
+  RINGPOST_ADMIN_LISTEN: 0.0.0.0:7201
   RINGPOST_LOG_FORMAT: json
 
 services:

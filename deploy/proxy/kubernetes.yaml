@@ -2,6 +2,7 @@
 # Adjust the `app` container, and the node's image and `args`. Generate the cluster secret as
 # described in ../README.md, then run:
 #   kubectl create secret generic ringpost-proxy --from-file=deploy/secrets/cluster
+#   kubectl create secret generic app --from-literal=delivery="$(openssl rand -hex 32)"
 #   kubectl apply -f deploy/proxy/kubernetes.yaml
 ---
 # The entry point for clients. Any node accepts any request, so it needs no session affinity.
@@ -64,6 +65,9 @@ spec:
     metadata:
       labels:
         app.kubernetes.io/name: app
+      annotations:
+        prometheus.io/scrape: "true"
+        prometheus.io/port: "7201"
     spec:
       enableServiceLinks: false
       # The node gets SIGTERM after 5 s, and exits within 10 s plus the handoff delay. The app must
@@ -75,7 +79,7 @@ spec:
         - name: app
           image: registry.example/app:1
           # Rename these to suit your server. It must listen only on loopback, because anyone who
-          # can reach it directly can forge Ringpost-From.
+          # can reach it directly can forge Ringpost-Key.
           env:
             - name: HOST
               value: 127.0.0.1
@@ -83,6 +87,13 @@ spec:
               value: "3000"
             - name: ADMIN_URL
               value: http://127.0.0.1:7201
+            # Protects the route that your instances call through /v1/keys. Remove it if there is
+            # none.
+            - name: DELIVERY_SECRET
+              valueFrom:
+                secretKeyRef:
+                  name: app
+                  key: delivery
           # Stops the rollout of an app that does not start. The node's probe would not, because a
           # node is ready while it can forward to any instance. An `httpGet` probe cannot reach
           # loopback, so use a command that your image has.
@@ -130,10 +141,10 @@ spec:
               value: app-peers:7101
             - name: RINGPOST_CLUSTER_SECRET_FILE
               value: /etc/ringpost/secrets/cluster
-            # Only this pod can reach the admin port, so the app needs no API key. To scrape
-            # /metrics from elsewhere, remove this, and set RINGPOST_API_KEYS_FILE.
+            # The app calls this on loopback without an API key. Callers outside the pod get only
+            # the probes and /metrics.
             - name: RINGPOST_ADMIN_LISTEN
-              value: 127.0.0.1:7201
+              value: 0.0.0.0:7201
             - name: RINGPOST_LOG_FORMAT
               value: json
           ports:
@@ -141,16 +152,20 @@ spec:
               containerPort: 7001
             - name: peers
               containerPort: 7101
+            - name: admin
+              containerPort: 7201
           readinessProbe:
-            exec:
-              command: [/usr/local/bin/ringpost, health, --ready]
+            httpGet:
+              path: /readyz
+              port: admin
             periodSeconds: 2
             timeoutSeconds: 2
             failureThreshold: 2
           # Tolerate a minute of failures, because a restart drops every connection.
           livenessProbe:
-            exec:
-              command: [/usr/local/bin/ringpost, health]
+            httpGet:
+              path: /healthz
+              port: admin
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6

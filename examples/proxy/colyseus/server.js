@@ -6,6 +6,8 @@ import {
 } from "@colyseus/core";
 import { schema, t } from "@colyseus/schema";
 
+import { isRoutedBy } from "../key.js";
+
 /** One ID in N is local in a ring of N nodes, and none is while this node is outside the ring. */
 const DRAWS_MAX = 1000;
 
@@ -42,6 +44,10 @@ class Game extends Room {
 
   async onCreate() {
     this.roomId = await localRoomId();
+  }
+
+  onAuth(client, options, { headers }) {
+    return isRoutedBy(this.roomId, headers.get("ringpost-key"));
   }
 
   onJoin({ sessionId }) {

@@ -11,7 +11,7 @@ public class Main {
     public static void main(String[] args) throws Exception {
         var tomcat = new Tomcat();
         tomcat.setPort(Integer.parseInt(System.getenv().getOrDefault("PORT", "3000")));
-        // Anyone who could reach this port directly could forge Ringpost-From.
+        // Anyone who could reach this port directly could forge Ringpost-Key.
         tomcat.getConnector().setProperty("address", "127.0.0.1");
         tomcat.setAddDefaultWebXmlToWebapp(false);
 

@@ -1,9 +1,11 @@
-// A chat server for a single process. It has no adapter, and knows nothing of Ringpost.
+// A chat server for a single process. It has no adapter, and only checks each client's key.
 
 import { readFileSync } from "node:fs";
 import { createServer } from "node:http";
 
 import { Server } from "socket.io";
+
+import { isRoutedBy } from "../key.js";
 
 const page = readFileSync(new URL("index.html", import.meta.url));
 const http = createServer((request, response) => {
@@ -11,6 +13,10 @@ const http = createServer((request, response) => {
   response.setHeader("Content-Type", "text/html").end(page);
 });
 const io = new Server(http);
+
+io.use(({ handshake: { query, headers } }, next) => {
+  next(isRoutedBy(query.room, headers["ringpost-key"]) ? undefined : new Error("wrong key"));
+});
 
 io.on("connection", (socket) => {
   const { room } = socket.handshake.query;

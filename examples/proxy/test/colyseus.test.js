@@ -1,11 +1,13 @@
 import assert from "node:assert/strict";
+import { once } from "node:events";
 import { test } from "node:test";
 import { isDeepStrictEqual } from "node:util";
 
 import { Client } from "@colyseus/sdk";
+import { WebSocket } from "ws";
 
 import { colyseus } from "./examples.js";
-import { Cluster, platform, until } from "./harness.js";
+import { Cluster, keyOf, platform, until } from "./harness.js";
 
 /** A fourth node owns none of this many IDs in about one run of 1,000. */
 const GAMES = 24;
@@ -75,4 +77,18 @@ test("games survive a new node, which hosts new games", { skip }, async (t) => {
     assert.deepEqual(game.disconnects, []);
   }
   assert.ok(games.some((game) => game.host.id === "n4"));
+});
+
+test("an odd URL cannot join a game under another key", { skip }, async (t) => {
+  const [node] = (await Cluster.start(t, colyseus, 2)).nodes;
+  const game = await Game.create(t, node);
+  const { data: seat } = await clientOf(node).http.post(`/matchmake/joinById/${game.id}`, {
+    body: {},
+  });
+  // Colyseus reads only the last two segments.
+  const path = `/a/b/${await keyOf(node.admin, node.id, "other")}/${seat.processId}/${game.id}`;
+  const socket = new WebSocket(`ws://127.0.0.1:${node.port}${path}?sessionId=${seat.sessionId}`);
+  t.after(() => socket.terminate());
+  const [message] = await once(socket, "message");
+  assert.match(String(message), /onAuth failed/);
 });

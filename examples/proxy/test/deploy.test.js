@@ -51,9 +51,19 @@ function composePod(number) {
 /** Returns the `app` and the `node`, and the path at which the node finds the cluster `secret`. */
 function kubernetesPod() {
   const [app, node] = deployment.template.spec.containers;
-  const expand = ({ name, value }) => [name, value?.replace("$(POD_IP)", POD_IP) ?? POD_IP];
+  const expand = ({ name, value, valueFrom }) => {
+    if (valueFrom) return [name, valueFrom.secretKeyRef ? "a secret" : POD_IP];
+    return [name, value.replace("$(POD_IP)", POD_IP)];
+  };
   const variablesOf = ({ env }) => Object.fromEntries(env.map(expand));
-  const probe = ({ exec, timeoutSeconds = 1 }) => ({ ...exec, timeoutSeconds });
+  const request = ({ port, path }) => {
+    const { containerPort } = node.ports.find(({ name }) => name === port);
+    return ["curl", "--fail", "--silent", `http://127.0.0.1:${containerPort}${path}`];
+  };
+  const probe = ({ exec, httpGet, timeoutSeconds = 1 }) => ({
+    command: exec?.command ?? request(httpGet),
+    timeoutSeconds,
+  });
   return {
     app: { env: variablesOf(app), probes: [app.startupProbe, app.livenessProbe].map(probe) },
     node: {
@@ -84,9 +94,11 @@ function check(t, pod) {
   assert.notEqual(settings.cluster ?? "ringpost", "ringpost");
   assert.equal(pod.app.env.HOST, "127.0.0.1");
   assert.equal(settings.upstream, `127.0.0.1:${pod.app.env.PORT}`);
-  assert.equal(pod.app.env.ADMIN_URL, `http://${settings.admin_listen}`);
-  // `ringpost health` uses this address by default.
-  assert.equal(settings.admin_listen, "127.0.0.1:7201");
+  assert.ok(pod.app.env.DELIVERY_SECRET);
+  // Probes and Prometheus come from outside. The app needs no API key as long as it uses loopback.
+  assert.equal(settings.admin_listen, "0.0.0.0:7201");
+  assert.equal(settings.api_keys_file, undefined);
+  assert.equal(pod.app.env.ADMIN_URL, "http://127.0.0.1:7201");
   for (const { command } of pod.app.probes) {
     assert.equal(command.at(-1), `http://${settings.upstream}${settings.health_path}`);
   }
@@ -110,9 +122,8 @@ async function onLoopback(pod, peer) {
       .replaceAll("0.0.0.0", "127.0.0.1")
       .replaceAll("/usr/local/bin/ringpost", platform.binary),
   );
-  for (const probe of [moved.node.readiness, moved.node.liveness]) {
-    probe?.command.push(`--node=http://127.0.0.1:${admin}`);
-  }
+  const { command } = moved.node.readiness;
+  if (command[0] === platform.binary) command.push(`--node=http://127.0.0.1:${admin}`);
   return { ...moved, clients, admin };
 }
 
@@ -155,6 +166,8 @@ test("the Kubernetes sidecar has valid settings, and stops before its app", { sk
   assert.equal(settings.advertise_peer, `${POD_IP}:${peers.spec.ports[0].port}`);
   assert.deepEqual(peers.spec.selector, deployment.template.metadata.labels);
   assert.equal(peers.spec.publishNotReadyAddresses, true);
+  const scraped = deployment.template.metadata.annotations["prometheus.io/port"];
+  assert.equal(settings.admin_listen, `0.0.0.0:${scraped}`);
 
   const { containers, terminationGracePeriodSeconds } = deployment.template.spec;
   const [appDelay, nodeDelay] = containers.map(({ lifecycle }) => lifecycle.preStop.sleep.seconds);
@@ -205,6 +218,8 @@ test("the first Kubernetes pod finds itself in DNS, and starts a ring", { skip }
   assert.equal(await passes(pod.node.readiness), false);
   await untilPasses(pod.node.readiness);
   await agreement([pod.admin]);
+  const metrics = await fetch(`http://127.0.0.1:${pod.admin}/metrics`);
+  assert.match(await metrics.text(), /^ringpost_ready 1$/m);
 });
 
 test("the Compose nodes form a ring, and stop within their grace period", { skip }, async (t) => {
@@ -221,7 +236,7 @@ test("the Compose nodes form a ring, and stop within their grace period", { skip
 
   // These clients never answer a Close frame.
   for (let user = 0; user < 20; user++) {
-    const socket = new WebSocket(`ws://127.0.0.1:${pods[user % 2].clients}/doc?user=${user}`);
+    const socket = new WebSocket(`ws://127.0.0.1:${pods[user % 2].clients}/${user}?user=${user}`);
     t.after(() => socket.terminate());
     await once(socket, "open");
     socket.on("error", () => {}).pause();

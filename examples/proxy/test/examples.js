@@ -22,14 +22,13 @@ export const socketIo = {
 export const yjs = {
   key: "path:1",
   rebalance: "never",
-  command: [process.execPath, "node_modules/.bin/y-websocket"],
-  env: { HOST: "127.0.0.1" },
+  command: [process.execPath, "yjs/server.js"],
 };
 
 /** Compiles the `single` or `clustered` version of the desk. */
 export function desk(t, version) {
   const cwd = scratch(t, "desk");
-  const env = { CLASSPATH: ["classes", ...TOMCAT].join(":") };
+  const env = { CLASSPATH: ["classes", ...TOMCAT].join(":"), DELIVERY_SECRET: "for tests" };
   const sources = ["Main.java", `${version}/Desk.java`];
   execFileSync("javac", ["-d", "classes", ...sources], { cwd, env: { ...process.env, ...env } });
   const command = ["java", "-XX:TieredStopAtLevel=1", "Main"];

@@ -9,8 +9,8 @@ import { test } from "node:test";
 import { WebSocket } from "ws";
 
 import {
-  agreement, browser, freePorts, keyOf, platform, PYTHON, read, ROOT, scratch, until,
-  withoutJava, withoutPython,
+  agreement, browser, freePorts, handshake, keyOf, platform, PYTHON, read, ROOT, scratch,
+  until, withoutJava, withoutPython,
 } from "./harness.js";
 
 const GUIDE = read("docs/guides/proxy.md");
@@ -69,8 +69,37 @@ async function talk(t, ports) {
   assert.deepEqual(alice.received, [`${alice.name}: news`, "Could not reach nobody"]);
 
   assert.ok((await fetch(`http://127.0.0.1:${ports[3001]}/healthz`)).ok);
-  const forged = { method: "POST", headers: { "Ringpost-From": "n1" }, body: "*: forged" };
-  assert.equal((await fetch(`http://127.0.0.1:${ports[7001]}/deliver`, forged)).status, 403);
+  await rejectsStrangers(ports);
+  await rejectsWrongKeys(ports);
+}
+
+/** Checks that `/deliver` needs the secret, even from a stranger who has got past the node. */
+async function rejectsStrangers(ports) {
+  const guesses = ["", "undefined", "null", "é", "0".repeat(64)];
+  const attempts = [{}, ...guesses.map((guess) => ({ "Delivery-Secret": guess }))];
+  for (const port of [ports[7001], ports[3001]]) {
+    for (const headers of attempts) {
+      const post = { method: "POST", headers, body: "*: forged" };
+      const { status } = await fetch(`http://127.0.0.1:${port}/deliver`, post);
+      assert.equal(status, 403, JSON.stringify(headers));
+    }
+  }
+}
+
+/** Checks that a session opens only if its user is the key. */
+async function rejectsWrongKeys(ports) {
+  const [node, app] = [ports[7001], ports[3001]];
+  assert.equal(await handshake(node, "/chat?user=%EF%BF%BD"), 101);
+  // Servers decode the first two as the user above, and the node finds no key in the others.
+  for (const query of ["user=%FF", "user=%FE", "user=", "user", ""]) {
+    assert.equal(await handshake(node, `/chat?${query}`, { "Ringpost-Key": "%EF%BF%BD" }), 403);
+  }
+  assert.equal(await handshake(app, "/chat?user=eve", { "Ringpost-Key": "%65ve" }), 101);
+  assert.equal(await handshake(app, "/chat?user=undefined"), 403);
+  for (const path of ["/chat", "/chat/", "/chat;a", "//chat", "/a/../chat", "/%63hat"]) {
+    const status = await handshake(app, `${path}?user=eve`, { "Ringpost-Key": "bob" });
+    assert.ok([403, 404].includes(status), `${path} got ${status}`);
+  }
 }
 
 const replaceJava = (command) => (script) =>
@@ -111,3 +140,15 @@ const skip = platform.withoutCluster || withoutPython("aiohttp");
 test("the guide works in Python", { skip }, async (t) => {
   await talk(t, await followGuide(t, replaceJava(`${PYTHON} desk.py`)));
 });
+
+const DESKS = {
+  Java: { edit: (script) => script, skip: platform.withoutCluster || withoutJava() },
+  Node: { edit: replaceJava(`${process.execPath} desk.mjs`), skip: platform.withoutCluster },
+  Python: { edit: replaceJava(`${PYTHON} desk.py`), skip },
+};
+for (const [name, { edit, skip }] of Object.entries(DESKS)) {
+  test(`without a secret, the ${name} desk accepts no deliveries`, { skip }, async (t) => {
+    const unset = (script) => script.replace(/^export (DELIVERY_SECRET)=.*/m, "unset $1");
+    await rejectsStrangers(await followGuide(t, (script) => unset(edit(script))));
+  });
+}

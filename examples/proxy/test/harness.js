@@ -4,6 +4,7 @@ import assert from "node:assert/strict";
 import { spawn, spawnSync } from "node:child_process";
 import { once } from "node:events";
 import { cpSync, existsSync, mkdtempSync, readFileSync, rmSync } from "node:fs";
+import { get } from "node:http";
 import { connect, createServer } from "node:net";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
@@ -76,14 +77,32 @@ export async function browser(t) {
   };
 }
 
+/** Returns the status of a WebSocket handshake. Unlike a real client, it leaves `path` as it is. */
+export function handshake(port, path, extraHeaders) {
+  const headers = {
+    Connection: "Upgrade",
+    Upgrade: "websocket",
+    "Sec-WebSocket-Key": "dGhlIHNhbXBsZSBub25jZQ==",
+    "Sec-WebSocket-Version": "13",
+    ...extraHeaders,
+  };
+  const status = new Promise((resolve, reject) => {
+    const finish = (response) => (resolve(response.statusCode), response.socket.destroy());
+    get({ host: "127.0.0.1", port, path, headers, agent: false }, finish)
+      .on("upgrade", finish)
+      .on("error", reject);
+  });
+  return within(`${path} gets a response`, status);
+}
+
 /** Waits until the nodes with these admin ports are healthy, and exactly each other's ring. */
 export function agreement(adminPorts) {
   const agrees = async (port) => {
-    const get = (path) => fetch(`http://127.0.0.1:${port}${path}`);
-    const { members } = await (await get("/v1/cluster")).json();
+    const ask = (path) => fetch(`http://127.0.0.1:${port}${path}`);
+    const { members } = await (await ask("/v1/cluster")).json();
     // While no app is healthy, all nodes are in the ring.
     const inRing = members.filter((member) => member.in_ring && member.app === "passing");
-    return inRing.length === adminPorts.length && (await get("/readyz")).ok;
+    return inRing.length === adminPorts.length && (await ask("/readyz")).ok;
   };
   const allAgree = async () => (await Promise.all(adminPorts.map(agrees))).every(Boolean);
   return until("the nodes agree on the ring", () => allAgree().catch(() => false), START_MS);

@@ -1,5 +1,8 @@
 import assert from "node:assert/strict";
+import { once } from "node:events";
 import { test } from "node:test";
+
+import { WebSocket } from "ws";
 
 import { socketIo } from "./examples.js";
 import { browser, Cluster, platform, until } from "./harness.js";
@@ -42,4 +45,22 @@ test("a room stays together over polling and WebSockets while it moves", { skip 
     }
     for (const { page, id } of members) assert.equal(await page.evaluate(() => socket.id), id);
   });
+});
+
+test("an odd URL cannot open a second copy", { skip: platform.withoutCluster }, async (t) => {
+  const { address } = await Cluster.start(t, socketIo, 2);
+  /** Returns the server's response to a Socket.IO CONNECT packet. */
+  const connect = async (query) => {
+    const socket = new WebSocket(`ws://${address}/socket.io/?EIO=4&transport=websocket&${query}`);
+    t.after(() => socket.terminate());
+    await once(socket, "message");
+    socket.send("40");
+    const [packet] = await once(socket, "message");
+    return String(packet);
+  };
+  assert.match(await connect("room=%EF%BF%BD"), /^40/);
+  // The server decodes the first as the room above, and the node finds no key in the others.
+  for (const query of ["room=%FF", "room=", "other=lobby"]) {
+    assert.match(await connect(query), /^44.*wrong key/, query);
+  }
 });

@@ -5,7 +5,7 @@ import { setTimeout } from "node:timers/promises";
 import * as esbuild from "esbuild";
 
 import { yjs } from "./examples.js";
-import { browser, Cluster, platform, ROOT, until } from "./harness.js";
+import { browser, Cluster, handshake, platform, ROOT, until } from "./harness.js";
 
 const skip = platform.withoutBrowser;
 
@@ -60,4 +60,14 @@ test("two editors keep all edits and stay together as a document moves", { skip 
   const [first, ...others] = await Promise.all(editors.map(linesOf));
   assert.deepEqual(first.filter(Boolean).sort(), typed.sort());
   for (const other of others) assert.deepEqual(other, first);
+});
+
+test("an odd URL cannot open a second copy", { skip: platform.withoutCluster }, async (t) => {
+  const [{ port }] = (await Cluster.start(t, yjs, 2)).nodes;
+  for (const path of ["/notes", "/%6Eotes?a", "/a%2Fb", "/%EF%BF%BD"]) {
+    assert.equal(await handshake(port, path), 101, path);
+  }
+  for (const path of ["/a/b", "/a/../notes", "//notes", "/", "/%FF"]) {
+    assert.equal(await handshake(port, path), 403, path);
+  }
 });

@@ -1,13 +1,15 @@
-import static java.nio.charset.StandardCharsets.UTF_8;
+import static java.nio.charset.StandardCharsets.*;
 
-import jakarta.servlet.annotation.WebServlet;
+import jakarta.servlet.*;
+import jakarta.servlet.annotation.*;
 import jakarta.servlet.http.*;
 import jakarta.websocket.*;
 import jakarta.websocket.server.ServerEndpoint;
 import java.io.IOException;
 import java.net.*;
 import java.net.http.*;
-import java.util.Map;
+import java.security.MessageDigest;
+import java.util.*;
 import java.util.concurrent.*;
 
 /** A client connects to /chat?user=alice, and sends "bob: hello", or "*: hello" to everyone. */
@@ -15,6 +17,7 @@ import java.util.concurrent.*;
 public class Desk {
     static final Map<String, Session> sessions = new ConcurrentHashMap<>();
     static final HttpClient http = HttpClient.newHttpClient();
+    static final String SECRET = System.getenv().getOrDefault("DELIVERY_SECRET", "");
 
     String user;
     CompletableFuture<?> queue = CompletableFuture.completedFuture(null);
@@ -38,6 +41,7 @@ public class Desk {
         String key = URLEncoder.encode(to, UTF_8).replace("+", "%20");
         String path = to.equals("*") ? "/v1/all/deliver" : "/v1/keys/" + key + "/deliver";
         var post = HttpRequest.newBuilder(URI.create(System.getenv("ADMIN_URL") + path))
+            .header("Delivery-Secret", SECRET)
             .POST(HttpRequest.BodyPublishers.ofString(to + ": " + line)).build();
         queue = queue.thenCompose(x -> http.sendAsync(post, HttpResponse.BodyHandlers.discarding()))
             .handle((response, error) -> error == null && response.statusCode() == 200)
@@ -47,9 +51,24 @@ public class Desk {
     @WebServlet("/deliver")
     public static class Deliver extends HttpServlet {
         protected void doPost(HttpServletRequest in, HttpServletResponse out) throws IOException {
-            if (in.getHeader("Ringpost-From") == null) { out.setStatus(403); return; }
+            String given = Objects.requireNonNullElse(in.getHeader("Delivery-Secret"), "");
+            boolean matches = MessageDigest.isEqual(SECRET.getBytes(UTF_8), given.getBytes(UTF_8));
+            if (SECRET.isEmpty() || !matches) { out.setStatus(403); return; }
             String[] parts = new String(in.getInputStream().readAllBytes(), UTF_8).split(": ", 2);
             out.setStatus(deliver(parts[0], parts[1]) ? 200 : 404);
+        }
+    }
+
+    @WebFilter("/chat")
+    public static class CheckKey extends HttpFilter {
+        protected void doFilter(HttpServletRequest in, HttpServletResponse out, FilterChain next)
+                throws IOException, ServletException {
+            String key = in.getHeader("Ringpost-Key"), user = in.getParameter("user");
+            if (key == null || user == null) { out.setStatus(403); return; }
+            // Compare bytes, because decoding as UTF-8 would replace invalid ones.
+            byte[] decoded = URLDecoder.decode(key, ISO_8859_1).getBytes(ISO_8859_1);
+            if (!Arrays.equals(decoded, user.getBytes(UTF_8))) { out.setStatus(403); return; }
+            next.doFilter(in, out);
         }
     }
 
