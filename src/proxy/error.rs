@@ -15,13 +15,15 @@ use crate::rules::headers::EVENT_STREAM;
 /// The body of a request or response: either streamed from the previous hop, or our own.
 pub type Body = BoxBody<Bytes, hyper::Error>;
 
-/// Why a request got no response from an app. Unless it is [`Self::Failed`], no app has seen it.
+/// Why a request got no response from an app. Unless its message says so, no app has seen it.
 ///
 /// The message goes to the client. A [`Cause`] names nodes and addresses, so it goes only to the log.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("{0}")]
     BadRequest(&'static str),
+    #[error("the request's body is malformed or incomplete; the app may have seen its start")]
+    BadBody,
     #[error("the request's head exceeds --max-header-bytes, or has too many lines")]
     HeadTooLarge,
     #[error("an API key from --api-keys-file is required: send \"Authorization: Bearer KEY\"")]
@@ -90,7 +92,7 @@ impl From<Limit> for Error {
 impl Error {
     pub fn status(&self) -> StatusCode {
         match self {
-            Self::BadRequest(_) => StatusCode::BAD_REQUEST,
+            Self::BadRequest(_) | Self::BadBody => StatusCode::BAD_REQUEST,
             Self::HeadTooLarge => StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
             Self::Unauthorized => StatusCode::UNAUTHORIZED,
             Self::Forbidden(_) => StatusCode::FORBIDDEN,

@@ -4,6 +4,7 @@
 //! request. [`Forwarder::send`] then sends it, exactly once. The entry node and the holder run the
 //! same code: the only difference is whether a [`Route`] leads to a peer or to the app.
 
+use std::error::Error as _;
 use std::fmt::Display;
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -285,7 +286,9 @@ impl Forwarder {
             biased;
             () = lease.overdue(wants_events) => {
                 let cause = self.cause(lease, lease.why_revoked());
-                return Err(Error::Failed("its key moved before it responded", cause));
+                let error = Error::Failed("its key moved before it responded", cause);
+                // For an event stream, this is a normal end.
+                return if wants_events { Ok(error.to_response(true).into()) } else { Err(error) };
             }
             response = self.transmit(&mut route.upstream, lease, request) => response?,
         };
@@ -347,6 +350,10 @@ impl Forwarder {
     }
 
     fn broken(&self, lease: &Lease, error: &hyper::Error) -> Error {
+        // Clients abandon uploads all the time, which must not look like a failing app.
+        if error.is_user() && error.source().is_some_and(|it| it.is::<hyper::Error>()) {
+            return Error::BadBody;
+        }
         let other_end = if lease.peer.is_some() {
             "it"
         } else {

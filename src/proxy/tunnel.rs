@@ -187,7 +187,10 @@ impl End {
         is_closing: bool,
         cx: &mut Context<'_>,
     ) -> Poll<()> {
-        #[expect(clippy::large_stack_arrays, reason = "a thread has 2 MiB, and no tunnel pays")]
+        #[expect(
+            clippy::large_stack_arrays,
+            reason = "a thread has 2 MiB, and no tunnel pays"
+        )]
         let mut storage = [MaybeUninit::uninit(); BUFFER_BYTES];
         loop {
             let is_flushed = self.poll_flush(cx).is_ready();

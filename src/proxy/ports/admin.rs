@@ -97,8 +97,6 @@ impl AdminPort {
             // Only the app knows what one of its requests does, even a GET.
             _ => KeyPermissions::All,
         };
-        let config = &node.config.node;
-        let is_private = config.admin_listen.ip().to_canonical().is_loopback();
         let authorization = single(request.headers(), AUTHORIZATION).unwrap_or_default();
         let error = match self
             .api_keys
@@ -108,13 +106,14 @@ impl AdminPort {
             Some(Some(permissions)) if permissions >= required => return Ok(()),
             Some(Some(_)) => Error::Forbidden("this key is read-only, or for /metrics only"),
             Some(None) => Error::Unauthorized,
-            None if config.insecure_peers && !is_private => return Ok(()),
             // With TLS, a browser has already checked the host name against the certificate.
             None if sender.is_on_loopback && sender.has_tls => return Ok(()),
             None if sender.is_on_loopback => {
                 return reject_foreign_hosts(request).map_err(Error::Forbidden);
             }
-            None if required == KeyPermissions::Metrics => return Ok(()),
+            None if node.config.node.insecure_peers || required == KeyPermissions::Metrics => {
+                return Ok(());
+            }
             None => Error::Forbidden(
                 "without --api-keys-file, only /healthz, /readyz and /metrics are served to other \
                  machines; on this one, call 127.0.0.1",
