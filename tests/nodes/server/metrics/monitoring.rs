@@ -1,4 +1,4 @@
-//! The Grafana dashboard and Prometheus alerts in `deploy/` only use metrics that exist, and every
+//! The Grafana dashboards and Prometheus alerts in `deploy/` only use metrics that exist, and every
 //! alert links to its runbook.
 
 use std::collections::BTreeSet;
@@ -16,14 +16,18 @@ const DASHBOARD: &str = "deploy/grafana/ringpost.json";
 const ALERTS: &str = "deploy/prometheus/alerts.yml";
 const ALERTS_TEST: &str = "deploy/prometheus/alerts_test.yml";
 const ALERTS_PAGE: &str = "docs/reference/alerts.md";
+const PROXY_DASHBOARD: &str = "deploy/grafana/ringpost-proxy.json";
+const PROXY_ALERTS: &str = "deploy/prometheus/proxy-alerts.yml";
+const PROXY_ALERTS_TEST: &str = "deploy/prometheus/proxy-alerts_test.yml";
+const PROXY_ALERTS_PAGE: &str = "docs/operations/proxy.md";
 
 fn read(path: &str) -> String {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(path);
     fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
-fn dashboard() -> Value {
-    serde_json::from_str(&read(DASHBOARD)).expect("valid JSON")
+fn dashboard(path: &str) -> Value {
+    serde_json::from_str(&read(path)).expect("valid JSON")
 }
 
 /// Collects every query in the dashboard JSON.
@@ -49,9 +53,8 @@ fn metrics_in(text: &str) -> BTreeSet<String> {
 }
 
 /// Parses the alert rules.
-fn alerts() -> Vec<Alert> {
-    let rules: Rules =
-        serde_yaml_ng::from_str(&read(ALERTS)).expect("valid YAML with known fields");
+fn alerts(path: &str) -> Vec<Alert> {
+    let rules: Rules = serde_yaml_ng::from_str(&read(path)).expect("valid YAML with known fields");
     rules
         .groups
         .into_iter()
@@ -132,7 +135,7 @@ fn dashboard_and_alerts_only_use_exported_metrics() {
     let cluster = Cluster::of(1, &[]);
     let metrics = scrape(&cluster.nodes[0]);
     let names = metrics.names();
-    let dashboard = dashboard();
+    let dashboard = dashboard(DASHBOARD);
     let charted = metrics_in(&queries(&dashboard).join("\n"));
     let alerted = metrics_in(&read(ALERTS));
     assert!(
@@ -140,6 +143,25 @@ fn dashboard_and_alerts_only_use_exported_metrics() {
         "too few metrics were found"
     );
     for name in charted.union(&alerted) {
+        assert!(names.contains(&**name), "{name} is not exported");
+    }
+}
+
+#[test]
+fn proxy_dashboard_and_alerts_only_use_exported_metrics() {
+    let mut cluster = Cluster::reserve(1).with(&["--upstream=127.0.0.1:1", "--key=path:1"]);
+    // Without seeds, the node starts a ring at once.
+    cluster.nodes[0].seeds.clear();
+    cluster.nodes[0].start();
+    let metrics = scrape(&cluster.nodes[0]);
+    let names = metrics.names();
+    let charted = metrics_in(&queries(&dashboard(PROXY_DASHBOARD)).join("\n"));
+    let alerted = metrics_in(&read(PROXY_ALERTS));
+    assert!(alerted.len() > 5, "too few metrics were found");
+    for name in &alerted {
+        assert!(charted.contains(name), "{name} has an alert but no panel");
+    }
+    for name in &charted {
         assert!(names.contains(&**name), "{name} is not exported");
     }
 }
@@ -176,7 +198,11 @@ fn every_internal_error_counter_has_an_alert() {
 
 #[test]
 fn dashboard_panels_do_not_overlap() {
-    let dashboard = dashboard();
+    assert_panels_do_not_overlap(&dashboard(DASHBOARD));
+    assert_panels_do_not_overlap(&dashboard(PROXY_DASHBOARD));
+}
+
+fn assert_panels_do_not_overlap(dashboard: &Value) {
     let panels = dashboard["panels"]
         .as_array()
         .expect("`panels` is an array");
@@ -203,7 +229,7 @@ fn dashboard_panels_do_not_overlap() {
 
 #[test]
 fn every_alert_has_a_severity_a_description_and_a_runbook_link() {
-    let alerts = alerts();
+    let alerts = alerts(ALERTS);
     assert!(alerts.len() > 20);
     let names: BTreeSet<&str> = alerts.iter().map(|alert| &*alert.name).collect();
     assert_eq!(names.len(), alerts.len(), "two alerts have the same name");
@@ -252,12 +278,12 @@ fn promtool(arguments: &[&str]) {
 
 #[test]
 fn promtool_accepts_the_alerts() {
-    promtool(&["check", "rules", ALERTS]);
+    promtool(&["check", "rules", ALERTS, PROXY_ALERTS]);
 }
 
 #[test]
 fn alerts_fire_when_they_should_and_not_before() {
-    promtool(&["test", "rules", ALERTS_TEST]);
+    promtool(&["test", "rules", ALERTS_TEST, PROXY_ALERTS_TEST]);
 }
 
 #[test]
@@ -270,7 +296,7 @@ fn alert_tests_expect_the_right_severities() {
             .as_sequence()
             .expect("`alert_rule_test` is a list")
     });
-    let alerts = alerts();
+    let alerts = alerts(ALERTS);
     for case in cases {
         let name = case["alertname"].as_str().expect("a test names its alert");
         let alert = alerts.iter().find(|alert| alert.name == name);
@@ -293,9 +319,22 @@ fn alerts_reference_has_a_section_for_every_alert() {
     let text = read(ALERTS_PAGE);
     let headings = text.lines().filter(|line| line.starts_with('#'));
     let anchors: BTreeSet<String> = headings.map(anchor).collect();
-    for alert in alerts() {
+    for alert in alerts(ALERTS) {
         let name = alert.name;
         let expected = format!("alert-{}", name.to_lowercase());
         assert!(anchors.contains(&expected), "no heading \"Alert: {name}\"");
+    }
+}
+
+#[test]
+fn every_proxy_alert_is_tested_and_has_a_runbook() {
+    let (tests, page) = (read(PROXY_ALERTS_TEST), read(PROXY_ALERTS_PAGE));
+    assert!(page.lines().any(|line| line == "## Alerts"));
+    for alert in alerts(PROXY_ALERTS) {
+        let name = &alert.name;
+        assert!(tests.contains(&format!("alertname: {name}")), "{name}");
+        assert!(page.contains(name), "{PROXY_ALERTS_PAGE} lacks {name}");
+        let runbook_url = format!("{PROXY_ALERTS_PAGE}#alerts");
+        assert_eq!(alert.annotations.runbook_url, runbook_url);
     }
 }
