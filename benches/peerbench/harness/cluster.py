@@ -107,8 +107,8 @@ class Cluster:
         token_file = self.write("tokens", "\n".join(tokens))
         self._client_flags += [f"--ca-file={ca_file}", f"--token-file={token_file}"]
 
-    def start_generator(self, workload, **options):
-        nodes = ",".join(map(str, self.nodes))
+    def start_generator(self, workload, nodes=None, **options):
+        nodes = ",".join(map(str, nodes or self.nodes))
         command = [os.environ["PEERBENCH_BIN"], *self._client_flags, "--nodes", nodes, workload]
         flags = [f"--{name.replace('_', '-')}={value}" for name, value in options.items()]
         self.generators.append(Generator(command + flags))

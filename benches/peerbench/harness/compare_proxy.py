@@ -8,8 +8,8 @@ from functools import partial
 from itertools import count, islice
 
 from . import report
-from .measure import sample_traffic
-from .proxies import PROXIES, choose, upgrade_request
+from .measure import sample_traffic, traffic
+from .proxies import KEYED_PATH, PROXIES, choose, upgrade_request
 from .results import Case, Results
 from .systems import System
 
@@ -19,15 +19,19 @@ KEYS = 600
 FAILOVER_KEYS = 60
 # Longer than a Ringpost node holds a request that it cannot forward yet.
 HANDSHAKE_TIMEOUT_SECONDS = 15
+# Enough connections to keep a proxy busy with small requests, and with large ones.
+SMALL_LOAD = {"users": 32}
+LARGE_LOAD = {"users": 2, "bytes": 2**20}
+DELIVERY_BYTES = 200
 
 
 class Deployment:
     """The proxies and apps of one run. See proxies.py for the topology."""
 
-    def __init__(self, cluster, product, nodes, tls):
+    def __init__(self, cluster, product, nodes, tls, large):
         self.cluster = cluster
         self.tls = tls
-        self.proxies = product(cluster, tls)
+        self.proxies = product(cluster, tls, large)
         self.nodes = []
         self.unused_keys = count(KEYS)
         if nodes:
@@ -84,6 +88,24 @@ def echo(cluster, options):
     return figures | {"cpu_us": figures["cpu_us"] / 2, "kib": (after - before) / connections / 1024}
 
 
+def get(cluster, options):
+    return traffic(cluster, options, "exchange", kind="get", path=KEYED_PATH, bytes=0, **SMALL_LOAD)
+
+
+def deliver(cluster, options):
+    address, path = cluster.deployment.proxies.delivery()
+    load = SMALL_LOAD | {"bytes": DELIVERY_BYTES}
+    return traffic(cluster, options, "exchange", nodes=[address], kind="post", path=path, **load)
+
+
+def large_echo(cluster, options):
+    return traffic(cluster, options, "exchange", kind="websocket", path=KEYED_PATH, **LARGE_LOAD)
+
+
+def upload(cluster, options):
+    return traffic(cluster, options, "exchange", kind="post", path=KEYED_PATH, **LARGE_LOAD)
+
+
 def add_node(cluster, options):
     deployment = cluster.deployment
     with ExitStack() as sockets:
@@ -119,6 +141,12 @@ def kill_node(cluster, _options):
 LOCAL = ("one hop", 0, False, echo)
 FORWARDED = ("two hops", 1, False, echo)
 ENCRYPTED = ("two hops with TLS", 1, True, echo)
+LOCAL_GET = ("one hop", 0, False, get)
+ENCRYPTED_GET = ("two hops with TLS", 1, True, get)
+LOCAL_DELIVERY = ("one hop", 0, False, deliver)
+ENCRYPTED_DELIVERY = ("two hops with TLS", 1, True, deliver)
+LARGE_ECHO = ("one hop", 0, False, large_echo)
+UPLOAD = ("one hop", 0, False, upload)
 ADDED = ("two hops", 3, False, add_node)
 KILLED = ("two hops", 3, False, kill_node)
 
@@ -128,6 +156,12 @@ ROWS = [
     ("CPU per message, two hops, µs", FORWARDED, "cpu_us"),
     ("CPU per message, two hops with TLS, µs", ENCRYPTED, "cpu_us"),
     ("Median round trip, two hops with TLS, µs", ENCRYPTED, "p50_us"),
+    ("CPU per GET, one hop, µs", LOCAL_GET, "cpu_us"),
+    ("CPU per GET, two hops with TLS, µs", ENCRYPTED_GET, "cpu_us"),
+    ("CPU per `/v1/keys` delivery, one hop, µs", LOCAL_DELIVERY, "cpu_us"),
+    ("CPU per `/v1/keys` delivery, two hops with TLS, µs", ENCRYPTED_DELIVERY, "cpu_us"),
+    ("CPU per 1 MiB WebSocket echo, one hop, µs", LARGE_ECHO, "cpu_us"),
+    ("CPU per 1 MiB upload, one hop, µs", UPLOAD, "cpu_us"),
     ("Memory per idle connection, one hop, KiB", LOCAL, "kib"),
     ("Fourth node added: keys moved at once, %", ADDED, "moved"),
     ("Fourth node added: keys split, %", ADDED, "split"),
@@ -137,14 +171,14 @@ ROWS = [
 
 
 def add_options(parser):
-    parser.set_defaults(runs=3, minutes=4, warmup=1, seconds=2, rate=4000)
+    parser.set_defaults(runs=3, minutes=8, warmup=1, seconds=2, rate=4000)
     parser.add_argument("--systems", nargs="+", choices=PROXIES, help="systems to measure")
     parser.add_argument("--connections", type=int, default=4000, help="number of connections")
 
 
 def _case(product, description, nodes, tls, measurement):
     def start(cluster):
-        cluster.deployment = Deployment(cluster, product, nodes, tls)
+        cluster.deployment = Deployment(cluster, product, nodes, tls, large=measurement in (large_echo, upload))
 
     system = System(f"{product.program.name}, {description}", "echo", start, (product.program,))
     return Case(system, 1, measurement)

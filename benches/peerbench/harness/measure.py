@@ -11,18 +11,19 @@ FAILOVER_USERS = 1200
 
 
 def full_load(cluster, options):
-    return _traffic(cluster, options, "direct", senders=SENDERS, window=options.window)
+    return traffic(cluster, options, "direct", senders=SENDERS, window=options.window)
 
 
 def steady_load(cluster, options):
-    return _traffic(cluster, options, "direct", senders=SENDERS, rate=options.rate)
+    return traffic(cluster, options, "direct", senders=SENDERS, rate=options.rate)
 
 
 def broadcast(cluster, options):
-    return _traffic(cluster, options, "broadcast", receivers=options.receivers, window=BROADCAST_WINDOW)
+    return traffic(cluster, options, "broadcast", receivers=options.receivers, window=BROADCAST_WINDOW)
 
 
-def _traffic(cluster, options, workload, **load):
+def traffic(cluster, options, workload, **load):
+    """Runs a workload with the generator options in `load`, and samples its cost."""
     times = {"warmup_ms": round(options.warmup * 1000), "measure_ms": round(options.seconds * 1000)}
     generator = cluster.start_generator(workload, **times, **load)
     return sample_traffic(cluster, generator, options)

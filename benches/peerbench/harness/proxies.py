@@ -1,10 +1,13 @@
 """Configures `ringpost proxy`, nginx and HAProxy alike: one thread, no access log, and consistent hashing.
 
+All of them reuse upstream connections, and TLS between proxies is mutual.
+
 Clients connect to an entry proxy. With one hop, it leads straight to an app. With two hops, it has
 no app of its own, and picks one of several nodes, each of which is a proxy in front of an app.
 
 Each class starts one product. `start_node` starts a proxy in front of an app, and `route` starts or
-updates the entry proxy so that it hashes over the given nodes.
+updates the entry proxy so that it hashes over the given nodes. `delivery` returns the address and
+path at which an app sends a request to a key. With `large`, buffers are sized for large messages.
 """
 
 import json
@@ -21,8 +24,17 @@ from .systems import RINGPOST, Program, get
 
 # The limit of each nginx and HAProxy process. A client takes two file descriptors.
 MAX_CLIENTS = 8000
+# nginx and HAProxy default to 4 to 16 KiB, which is too little for large messages.
+LARGE_BUFFER_BYTES = 64 * 1024
+KEYED_PATH = "/?key={key}"
 INSTALL_HINT = "run `just tools`, or put it on the PATH"
 HAPROXY_SERVER_FLAGS = "weight 100 check inter 1s"
+NGINX_MUTUAL_TLS = """
+    ssl_certificate {0}; ssl_certificate_key {1}; ssl_client_certificate {2}; ssl_verify_client on;
+    proxy_ssl_certificate {0}; proxy_ssl_certificate_key {1}; proxy_ssl_trusted_certificate {2};
+    proxy_ssl_verify on; proxy_ssl_name peerbench;
+"""
+NGINX_BUFFERS = "client_body_buffer_size {0}; proxy_buffer_size {0}; proxy_buffers 4 {0};"
 
 
 def use_unpacked_programs():
@@ -81,7 +93,7 @@ def wait_for_ring(cluster, admin, is_complete):
 class Ringpost:
     program = RINGPOST
 
-    def __init__(self, cluster, tls):
+    def __init__(self, cluster, tls, large=False):
         self.cluster = cluster
         self.flags = [f"--cluster-secret-file={cluster.write('secret', secrets.token_hex())}"] if tls else []
         self.peers, self.admins = [], []
@@ -98,6 +110,9 @@ class Ringpost:
         for admin in self.admins:
             wait_for_ring(self.cluster, admin, lambda members: members == len(nodes))
 
+    def delivery(self):
+        return self.admins[-1], "/v1/keys/{key}/"
+
     def _start(self, address, app):
         node = NodeAddresses(address, self.cluster.new_address(), self.cluster.new_address())
         server = start_ringpost(self.cluster, node, app, self.peers[:1], self.flags)
@@ -109,8 +124,9 @@ class Ringpost:
 class Nginx:
     program = Program("nginx", ("nginx", "-v"), INSTALL_HINT)
 
-    def __init__(self, cluster, tls):
+    def __init__(self, cluster, tls, large=False):
         self.cluster = cluster
+        self.large = large
         self.certificate = issue_certificate(cluster.folder, cluster.nodes) if tls else None
         self.entry = None
 
@@ -124,11 +140,18 @@ class Nginx:
         else:
             self.entry = self._start(config)
 
+    def delivery(self):
+        return self.cluster.nodes[0], KEYED_PATH
+
     def _start(self, config):
         return self.cluster.start_server("nginx", "-e", "stderr", "-p", self.cluster.folder, "-c", config)
 
     def _configure(self, address, upstreams, accepts_tls=False, sends_tls=False):
-        keys = accepts_tls and "ssl_certificate {}; ssl_certificate_key {};".format(*self.certificate)
+        tuning = ""
+        if self.certificate:
+            tuning += NGINX_MUTUAL_TLS.format(*self.certificate)
+        if self.large:
+            tuning += NGINX_BUFFERS.format(LARGE_BUFFER_BYTES)
         config = f"""
             daemon off;
             pid {address}.pid;
@@ -140,19 +163,25 @@ class Nginx:
                 ssl_protocols TLSv1.3;
                 ssl_buffer_size 4k;
                 proxy_ssl_protocols TLSv1.3;
+                {tuning}
+                client_max_body_size 0;
+                proxy_request_buffering off;
+                keepalive_requests 1000000;
+                map $http_upgrade $connection_upgrade {{ default upgrade; "" ""; }}
                 upstream next {{
                     hash $arg_key consistent;
                     {" ".join(f"server {upstream};" for upstream in upstreams)}
+                    keepalive 256;
+                    keepalive_requests 1000000;
                 }}
                 server {{
                     listen {address} backlog=4096 {"ssl" if accepts_tls else ""};
-                    {keys or ""}
                     location / {{
                         proxy_pass {"https" if sends_tls else "http"}://next;
                         proxy_http_version 1.1;
                         proxy_set_header Host $http_host;
                         proxy_set_header Upgrade $http_upgrade;
-                        proxy_set_header Connection upgrade;
+                        proxy_set_header Connection $connection_upgrade;
                         proxy_set_header X-Forwarded-For $proxy_add_x_forwarded_for;
                         proxy_read_timeout 1h;
                     }}
@@ -165,13 +194,14 @@ class Nginx:
 class HAProxy:
     program = Program("HAProxy", ("haproxy", "-v"), INSTALL_HINT)
 
-    def __init__(self, cluster, tls):
+    def __init__(self, cluster, tls, large=False):
         self.cluster = cluster
+        self.tuning = f"global\n tune.bufsize {LARGE_BUFFER_BYTES}" if large else ""
         self.bind_flags = self.server_flags = ""
         if tls:
             issued = issue_certificate(cluster.folder, cluster.nodes)
             bundle = cluster.write("bundle.pem", issued.cert_file.read_text() + issued.key_file.read_text())
-            self.bind_flags, self.server_flags = f"ssl crt {bundle}", "ssl verify none"
+            self.bind_flags = self.server_flags = f"ssl crt {bundle} ca-file {issued.ca_file} verify required"
         self.entry = None
 
     def start_node(self, address, app):
@@ -182,9 +212,12 @@ class HAProxy:
         reload = ["-sf", self.entry.pid] if self.entry else []
         self.entry = self._start(self.cluster.nodes[0], [f"{node} {self.server_flags}" for node in nodes], *reload)
 
+    def delivery(self):
+        return self.cluster.nodes[0], KEYED_PATH
+
     def _start(self, bind, upstreams, *flags):
         servers = (f"server n{index} {upstream} {HAPROXY_SERVER_FLAGS}\n" for index, upstream in enumerate(upstreams))
-        return start_haproxy(self.cluster, bind, "".join(servers), *flags)
+        return start_haproxy(self.cluster, bind, "".join(servers) + self.tuning, *flags)
 
 
 def start_haproxy(cluster, bind, more_config, *flags):
@@ -195,6 +228,7 @@ def start_haproxy(cluster, bind, more_config, *flags):
         listen proxy
             bind {bind}
             mode http
+            http-reuse always
             option forwardfor
             option redispatch 1
             timeout connect 5s

@@ -35,8 +35,8 @@ pub struct Clients {
     pub ledger: RefCell<Ledger>,
     /// Each sender's window in a closed loop. Every delivery returns one permit to its sender.
     pub windows: RefCell<HashMap<User, Arc<Semaphore>>>,
+    pub transport: Transport,
     protocol: ProtocolName,
-    transport: Transport,
     /// Login tokens, indexed by user, if the servers require them.
     tokens: Option<Vec<String>>,
     started: Instant,

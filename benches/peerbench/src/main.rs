@@ -8,6 +8,7 @@
 mod client;
 mod error;
 mod handshake;
+mod http;
 mod ledger;
 mod payload;
 mod protocol;

@@ -1,13 +1,15 @@
-//! A WebSocket echo server to put behind the proxies. It only works with this benchmark's clients.
+//! The app behind the proxies. It echoes WebSocket messages, and answers any other request with its
+//! `Id` header and the size of its body. It only works with this benchmark's clients.
 
 use std::net::SocketAddrV4;
 
 use fastwebsockets::{OpCode, Role, WebSocket};
 use serde_json::json;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncWriteExt, BufReader};
 use tokio::net::{TcpSocket, TcpStream};
 
 use crate::error::Error;
+use crate::http::Message;
 use crate::stage;
 
 /// The response to the `Sec-WebSocket-Key` that all clients send.
@@ -27,18 +29,27 @@ pub async fn serve(address: SocketAddrV4) -> Result<(), Error> {
     loop {
         let (stream, _) = listener.accept().await?;
         // Ignore errors. Clients count broken connections, and health checks just disconnect.
-        tokio::task::spawn_local(echo(stream, address));
+        tokio::task::spawn_local(respond(stream, address));
+    }
+}
+
+async fn respond(stream: TcpStream, address: SocketAddrV4) -> Result<(), Error> {
+    stream.set_nodelay(true)?;
+    let (mut stream, mut request) = (BufReader::new(stream), Message::default());
+    loop {
+        request.read(&mut stream).await?;
+        if request.header("upgrade").is_some() {
+            return echo(stream.into_inner(), address).await;
+        }
+        let id = request.header("id").unwrap_or_default();
+        let body = format!("{id} {}", request.body.len());
+        let length = body.len();
+        let response = format!("HTTP/1.1 200 OK\r\nContent-Length: {length}\r\n\r\n{body}");
+        stream.write_all(response.as_bytes()).await?;
     }
 }
 
 async fn echo(mut stream: TcpStream, address: SocketAddrV4) -> Result<(), Error> {
-    stream.set_nodelay(true)?;
-    let mut request = Vec::with_capacity(1024);
-    while !request.ends_with(b"\r\n\r\n") {
-        if stream.read_buf(&mut request).await? == 0 {
-            return Err(Error::Closed);
-        }
-    }
     // The `App` header tells the harness where a key was routed.
     let response = format!(
         "HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\

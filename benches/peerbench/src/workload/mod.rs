@@ -4,6 +4,7 @@ pub mod app;
 mod broadcast;
 mod direct;
 mod echo;
+mod exchange;
 mod failover;
 mod idle;
 mod traffic;
@@ -35,6 +36,8 @@ pub enum Workload {
     Failover(failover::Failover),
     /// Send messages through a proxy to the echo app
     Echo(echo::Echo),
+    /// Send HTTP requests or large messages through a proxy to the echo app
+    Exchange(exchange::Exchange),
     /// Run the echo app instead of clients
     App {
         /// Address to listen on
@@ -51,6 +54,7 @@ impl Workload {
             Self::Idle(workload) => workload.run(clients).await?,
             Self::Failover(workload) => workload.run(clients).await?,
             Self::Echo(workload) => workload.run(clients).await?,
+            Self::Exchange(workload) => workload.run(clients).await?,
             Self::App { listen } => return app::serve(listen).await,
         }
         drain(clients, 0).await;
