@@ -25,6 +25,9 @@ use crate::upstream::{Pool, Upstream, discard};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long an unused connection is kept. Among common servers, gunicorn closes first, after 2 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a connection is reused at most. When another process takes over the app's address, new
+/// WebSockets reach it at once, and a steady flow of deliveries must not stay with the old one.
+const LIFETIME: Duration = Duration::from_secs(10);
 
 pub struct App {
     pub address: AppAddress,
@@ -96,7 +99,9 @@ impl App {
 
     /// Keeps a connection whose exchange is complete for the next request.
     pub fn keep(&self, upstream: Upstream) {
-        locked(&self.pool).put(upstream);
+        if upstream.opened_at.elapsed() < LIFETIME {
+            locked(&self.pool).put(upstream);
+        }
     }
 
     /// Closes idle connections. Never returns.

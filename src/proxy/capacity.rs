@@ -18,30 +18,31 @@ const RESERVE: usize = 1024;
 type Destination = Option<NodeId>;
 
 pub struct Capacity {
-    /// The number of streams that the open file limit allows.
+    /// The number of incoming connections and streams that the open file limit allows together.
     by_files: usize,
     /// The number of streams that the local ports allow, for each destination that needs them.
     by_ports: usize,
     app_needs_ports: bool,
-    streams: Mutex<Streams>,
+    streams: Mutex<Counts>,
 }
 
 #[derive(Default)]
-struct Streams {
-    total: usize,
+struct Counts {
+    /// The incoming connections on all ports, and the outgoing one of each stream.
+    files: usize,
     by_destination: HashMap<Destination, usize>,
 }
 
 impl Capacity {
     /// Takes the limits of this process, each `None` if it is unknown.
     pub fn new(files: Option<u64>, ports: Option<u64>, app_needs_ports: bool) -> Arc<Self> {
-        let usable = |connections: Option<u64>| {
-            let all = connections.and_then(|it| usize::try_from(it).ok());
-            all.map_or(usize::MAX, |all| all - RESERVE.min(all / 4))
+        let usable = |all: Option<u64>, reserve: usize| {
+            let all = all.and_then(|all| usize::try_from(all).ok());
+            all.map_or(usize::MAX, |all| all - reserve.min(all / 4))
         };
         Arc::new(Self {
-            by_files: usable(files.map(|files| files / 2)),
-            by_ports: usable(ports),
+            by_files: usable(files, 2 * RESERVE),
+            by_ports: usable(ports, RESERVE),
             app_needs_ports,
             streams: Mutex::default(),
         })
@@ -51,14 +52,20 @@ impl Capacity {
         destination.is_some() || self.app_needs_ports
     }
 
+    /// Counts an incoming connection until the returned value is dropped.
+    pub fn count_incoming(self: &Arc<Self>) -> Incoming {
+        locked(&self.streams).files += 1;
+        Incoming(Arc::clone(self))
+    }
+
     /// Counts a new stream until the returned slot is dropped.
     pub fn reserve(self: &Arc<Self>, destination: Destination) -> Result<Slot, Refusal> {
         let streams = &mut *locked(&self.streams);
         let count = *streams.by_destination.get(&destination).unwrap_or(&0);
-        if streams.total >= self.by_files {
+        if streams.files >= self.by_files {
             return Err(Refusal::Full(format!(
-                "{} streams are all that the open file limit allows (ulimit -n)",
-                streams.total
+                "{} connections are all that the open file limit allows (ulimit -n)",
+                streams.files
             )));
         }
         if count >= self.by_ports && self.needs_ports(destination.as_ref()) {
@@ -66,7 +73,7 @@ impl Capacity {
                 "{count} streams are all that the local ports allow (net.ipv4.ip_local_port_range)"
             )));
         }
-        streams.total += 1;
+        streams.files += 1;
         streams
             .by_destination
             .insert(destination.clone(), count + 1);
@@ -77,16 +84,24 @@ impl Capacity {
         })
     }
 
-    /// Returns the name of each resource, the streams that use it, and their limit. For ports, that
+    /// Returns the name of each resource, how much of it is in use, and its limit. For ports, that
     /// is the fullest destination.
     pub fn usage(&self) -> [(&'static str, usize, usize); 2] {
         let streams = locked(&self.streams);
         let all = streams.by_destination.iter();
         let counts = all.filter_map(|(to, count)| self.needs_ports(to.as_ref()).then_some(*count));
         [
-            ("files", streams.total, self.by_files),
+            ("files", streams.files, self.by_files),
             ("ports", counts.max().unwrap_or(0), self.by_ports),
         ]
+    }
+}
+
+pub struct Incoming(Arc<Capacity>);
+
+impl Drop for Incoming {
+    fn drop(&mut self) {
+        locked(&self.0.streams).files -= 1;
     }
 }
 
@@ -98,7 +113,7 @@ pub struct Slot {
 impl Drop for Slot {
     fn drop(&mut self) {
         let streams = &mut *locked(&self.capacity.streams);
-        streams.total -= 1;
+        streams.files -= 1;
         let count = streams.by_destination.get_mut(&self.destination);
         let count = count.expect("this slot is counted");
         *count -= 1;
@@ -119,17 +134,18 @@ mod tests {
 
     #[test]
     fn each_destination_has_its_own_ports_and_all_share_the_files() {
-        let capacity = Capacity::new(Some(80_000), Some(28_232), true);
+        let capacity = Capacity::new(Some(40_000), Some(28_232), true);
         let (app, peer) = (fill(&capacity, None), fill(&capacity, Some("n2")));
-        assert_eq!((app.len(), peer.len()), (27_208, 38_976 - 27_208));
+        assert_eq!((app.len(), peer.len()), (27_208, 37_952 - 27_208));
         drop(app);
         assert_eq!(fill(&capacity, Some("n2")).len(), 27_208 - peer.len());
     }
 
     #[test]
-    fn a_unix_socket_needs_no_ports() {
+    fn a_unix_socket_needs_only_the_files_that_incoming_connections_leave() {
         let capacity = Capacity::new(Some(4000), Some(500), false);
-        assert_eq!(fill(&capacity, None).len(), 1500);
+        let incoming: Vec<_> = (0..1000).map(|_| capacity.count_incoming()).collect();
+        assert_eq!(fill(&capacity, None).len(), 3000 - incoming.len());
         assert_eq!(fill(&capacity, Some("n2")).len(), 375);
     }
 }

@@ -193,7 +193,10 @@ impl Cluster {
         loop {
             match self.decide_entry() {
                 Ok(Entry::Joins) => break info!(%node, "joined a serving node"),
-                Ok(Entry::StartsRing) => break info!(%node, "started a ring: no node is serving"),
+                Ok(Entry::StartsRing) => {
+                    let members = self.view().members.len();
+                    break info!(%node, members, "no node was serving: forming a ring with those met");
+                }
                 Err(reason) => {
                     if self.started_at.elapsed() > JOIN_WARNING_DELAY && log.allow().is_some() {
                         warn!(%node, %reason, "not serving yet");
@@ -225,7 +228,8 @@ impl Cluster {
             let is_full =
                 announced == Some(AppState::Passing) && error.as_ref().is_some_and(is_exhaustion);
             if is_full && full_log.allow().is_some() {
-                warn!(node = %config.node.id, "out of local ports or file descriptors");
+                warn!(node = %config.node.id, error = error.as_ref().map(display),
+                    "out of local ports or file descriptors");
             }
             let was_refused = error.as_ref().is_some_and(|error| app.has_refused(error));
             if refusals.record(was_refused, origin.elapsed()) {
@@ -235,7 +239,10 @@ impl Cluster {
                         "moving all keys away, because the app refuses connections");
                 }
             }
-            let reason = error.as_ref().map(|error| with_sources(error));
+            let reason = error
+                .as_ref()
+                .filter(|_| !is_full)
+                .map(|error| with_sources(error));
             locked(&self.app_error).clone_from(&reason);
             let state = health.record(error.is_none() || is_full, started, origin.elapsed());
             if announced.replace(state) != Some(state) {

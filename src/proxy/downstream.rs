@@ -82,7 +82,7 @@ impl Exchange<'_> {
         let result = match node.route(key, usage).await {
             Ok(route) => {
                 let request = Request::from_parts(head, body.boxed());
-                node.send(route, request, self.reset).await
+                node.send(route, request, &self.summary, self.reset).await
             }
             Err(error) => Err(error),
         };
@@ -112,6 +112,7 @@ pub async fn serve(
     handler: Box<dyn Handler>,
     policy: Policy,
 ) {
+    let counted = node.capacity.count_incoming();
     let (socket, upgrade) = (Mutex::new(socket), Mutex::new(None));
     let reset = CancellationToken::new();
     let (has_request, is_handshake) = (AtomicBool::new(false), AtomicBool::new(false));
@@ -217,7 +218,7 @@ pub async fn serve(
             let forwarder = Arc::clone(node);
             node.tasks.spawn(async move {
                 forwarder.relay(&mut tunnel, &mut lease).await;
-                drop(handler);
+                drop((handler, counted));
             });
         }
     }

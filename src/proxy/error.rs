@@ -56,6 +56,9 @@ pub enum Error {
     /// The app may have acted on the request, so only its sender can decide to repeat it.
     #[error("the app may have seen this request, but {0}")]
     Failed(&'static str, Cause),
+    /// The client already has the app's status, so its connection is reset instead.
+    #[error("the response broke off")]
+    Truncated(Cause),
 }
 
 /// What went wrong, and on the way to which node's app.
@@ -101,13 +104,15 @@ impl Error {
             Self::NotJson => StatusCode::UNSUPPORTED_MEDIA_TYPE,
             Self::AddressOverLimit | Self::AddressOverRate => StatusCode::TOO_MANY_REQUESTS,
             Self::NodeFull | Self::Unavailable(_) => StatusCode::SERVICE_UNAVAILABLE,
-            Self::Failed(..) => StatusCode::BAD_GATEWAY,
+            Self::Failed(..) | Self::Truncated(_) => StatusCode::BAD_GATEWAY,
         }
     }
 
     pub fn cause(&self) -> Option<&Cause> {
         match self {
-            Self::Unavailable(cause) | Self::Failed(_, cause) => Some(cause),
+            Self::Unavailable(cause) | Self::Failed(_, cause) | Self::Truncated(cause) => {
+                Some(cause)
+            }
             _ => None,
         }
     }

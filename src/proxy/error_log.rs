@@ -64,6 +64,7 @@ impl ErrorLog {
             let class = (discriminant(error), to.cloned());
             throttles.entry(class).or_default().allow()
         };
+        let status = (!matches!(error, Error::Truncated(_))).then(|| error.status().as_u16());
         let line = request.line.as_ref();
         let key = request.key.as_ref().and_then(|key| key.to_str().ok());
         // A level must be a constant.
@@ -71,7 +72,7 @@ impl ErrorLog {
             ($level:ident) => {
                 tracing::$level!(
                     node = %self.node,
-                    status = error.status().as_u16(),
+                    status,
                     method = line.map(|(method, _)| display(Quoted::new(method.as_str()))),
                     // The query often holds a token.
                     path = line.map(|(_, uri)| display(Quoted::up_to(PATH_CHARS_MAX, uri.path()))),

@@ -10,7 +10,7 @@ use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use futures_util::{FutureExt as _, StreamExt as _, stream};
+use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use http_body_util::{BodyExt as _, BodyStream, StreamBody};
 use hyper::body::{Body as _, Incoming};
 use hyper::header::{CONNECTION, HeaderValue, UPGRADE};
@@ -31,7 +31,7 @@ use crate::capacity::{Capacity, Slot};
 use crate::cluster::Cluster;
 use crate::config::ProxyConfig;
 use crate::error::{Body, Cause, Error, full, owning, with_sources};
-use crate::error_log::ErrorLog;
+use crate::error_log::{ErrorLog, Summary};
 use crate::holder::Hold;
 use crate::lease::Lease;
 use crate::peers::{Call, Offer, Peers};
@@ -250,6 +250,9 @@ impl Forwarder {
     }
 
     fn cannot_connect(&self, error: &io::Error) -> String {
+        if is_exhaustion(error) {
+            return format!("it is out of local ports or file descriptors: {error}");
+        }
         format!("cannot connect to its app at {}: {error}", self.app.address)
     }
 
@@ -259,6 +262,7 @@ impl Forwarder {
         self: &Arc<Self>,
         mut route: Route,
         mut request: Request<Body>,
+        summary: &Summary,
         reset: &CancellationToken,
     ) -> Result<Reply, Error> {
         let (lease, counts) = (&route.lease, &self.cluster.metrics.counts);
@@ -310,7 +314,7 @@ impl Forwarder {
         Ok(match upgraded {
             None => {
                 let is_event_stream = wants_events && has_event_stream(&head);
-                let body = self.stream(route, reuse, body, is_event_stream, reset);
+                let body = self.stream(route, reuse, body, is_event_stream, summary, reset);
                 Response::from_parts(head, body).into()
             }
             Some(upgraded) => Reply {
@@ -344,9 +348,14 @@ impl Forwarder {
         result.map_err(|error| self.broken(lease, error.error()))
     }
 
-    fn cause(&self, lease: &Lease, reason: impl Display) -> Cause {
+    /// Returns the node whose app a lease leads to.
+    fn destination<'a>(&'a self, lease: &'a Lease) -> &'a NodeId {
         let peer = lease.peer.as_ref().map(|peer| &peer.node);
-        Cause::new(peer.unwrap_or(&self.config.node.id), reason)
+        peer.unwrap_or(&self.config.node.id)
+    }
+
+    fn cause(&self, lease: &Lease, reason: impl Display) -> Cause {
+        Cause::new(self.destination(lease), reason)
     }
 
     fn broken(&self, lease: &Lease, error: &hyper::Error) -> Error {
@@ -371,6 +380,7 @@ impl Forwarder {
         reuse: Reuse,
         mut body: Incoming,
         is_event_stream: bool,
+        summary: &Summary,
         reset: &CancellationToken,
     ) -> Body {
         // Most bodies arrive together with their head.
@@ -381,7 +391,13 @@ impl Forwarder {
             return full(data.unwrap_or_default());
         }
         let (mut end, ended) = oneshot::channel::<()>();
-        let (this, reset) = (Arc::clone(self), reset.clone());
+        let (this, summary) = (Arc::clone(self), summary.clone());
+        let node = self.destination(&route.lease).clone();
+        let log = move |reason: &str| {
+            let cause = Cause::new(&node, format!("the response broke off: {reason}"));
+            this.errors.record(&summary, &Error::Truncated(cause));
+        };
+        let (this, reset, log_overdue) = (Arc::clone(self), reset.clone(), log.clone());
         // Only a task can watch the lease, because nothing polls the body while the client is stalled.
         self.tasks.spawn(async move {
             let Route {
@@ -394,6 +410,7 @@ impl Forwarder {
                     // End the body before `upstream` is dropped, which would make it fail.
                     drop(end);
                 } else {
+                    log_overdue(lease.why_revoked());
                     reset.cancel();
                 },
                 () = end.closed() => if reuse != Reuse::Nobody
@@ -408,6 +425,7 @@ impl Forwarder {
             return owning(body, ended);
         }
         let frames = stream::iter(first).chain(BodyStream::new(body));
+        let frames = frames.inspect_err(move |error| log(&with_sources(error)));
         if is_event_stream {
             // A client discards an incomplete event, so the stream can end anywhere.
             return Body::new(StreamBody::new(frames.take_until(ended)));

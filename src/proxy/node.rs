@@ -169,7 +169,8 @@ impl ProxyNode {
             peer,
             admin,
         } = &node.ready;
-        tracing::info!(node = %id, url, peer, admin, "started");
+        let Config { cluster, seeds, .. } = &node.forwarder.config.node;
+        tracing::info!(node = %id, url, peer, admin, cluster, seeds = seeds.join(","), "started");
         Ok(node)
     }
 

@@ -18,13 +18,14 @@ use crate::tunnel::Upgraded;
 
 /// Maximum number of idle connections to one destination. Beyond that, the oldest is closed. They
 /// must fit in the ports that [`capacity`](crate::capacity) keeps free.
-const IDLE_MAX: usize = 512;
+const IDLE_MAX: usize = 256;
 
 /// An HTTP/1.1 client connection, which closes when it is dropped.
 pub struct Upstream {
     sender: http1::SendRequest<Body>,
     /// Set once only this origin may use the connection.
     pub reserved_for: Option<Origin>,
+    pub opened_at: Instant,
     _driver: AbortOnDropHandle<hyper::Result<()>>,
 }
 
@@ -41,6 +42,7 @@ impl Upstream {
         Ok(Self {
             sender,
             reserved_for: None,
+            opened_at: Instant::now(),
             _driver: AbortOnDropHandle::new(tokio::spawn(connection.with_upgrades())),
         })
     }

@@ -35,7 +35,7 @@ pub fn reject_foreign_hosts<B>(request: &Request<B>) -> Result<(), &'static str>
         || OPEN_PATHS.contains(&request.uri().path())
         // Some old clients omit `Host`, but browsers never do.
         || !request.headers().contains_key("host")
-        || single(request.headers(), "host").is_some_and(|it| is_local(it) && !is_disguised(it))
+        || single(request.headers(), "host").is_some_and(is_plainly_local)
     {
         return Ok(());
     }
@@ -44,14 +44,17 @@ pub fn reject_foreign_hosts<B>(request: &Request<B>) -> Result<(), &'static str>
     Err(message)
 }
 
-/// Returns whether a `Host` header is an unspecified or IPv4-mapped address.
+/// Like [`is_local`], but false for an unspecified or IPv4-mapped address.
 ///
 /// Those can lead to loopback, but browsers do not treat them as such. They then omit
 /// `Sec-Fetch-Site`, so that a GET from any website would pass [`reject_browsers`].
-fn is_disguised(host: &str) -> bool {
-    let authority = host.parse::<Authority>().ok();
-    let ip = authority.and_then(|it| it.host().trim_matches(['[', ']', '.']).parse().ok());
-    ip.is_some_and(|ip: IpAddr| ip.is_unspecified() || ip != ip.to_canonical())
+fn is_plainly_local(host: &str) -> bool {
+    let name = host.rsplit_once(':').filter(|_| !host.ends_with(']'));
+    let name = name.map_or(host, |(name, _port)| name);
+    match name.trim_matches(['[', ']', '.']).parse::<IpAddr>() {
+        Ok(ip) => !ip.is_unspecified() && ip == ip.to_canonical(),
+        Err(_) => is_local(host),
+    }
 }
 
 /// Returns whether a `Host` header is `localhost` or an IP address, which no website can own.

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use hyper::body::Incoming;
-use hyper::header::{AUTHORIZATION, CONTENT_TYPE, TRANSFER_ENCODING, UPGRADE};
+use hyper::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, TRANSFER_ENCODING, UPGRADE};
 use hyper::http::request::Parts;
 use hyper::{Method, Request, StatusCode};
 use percent_encoding::percent_decode_str;
@@ -161,7 +161,9 @@ async fn broadcast(
         return Err(Error::BadRequest("a WebSocket cannot go to all apps"));
     }
     let body = read_body(body, BROADCAST_BYTES_MAX).await?;
-    head.headers.remove(TRANSFER_ENCODING);
+    if head.headers.remove(TRANSFER_ENCODING).is_some() {
+        head.headers.insert(CONTENT_LENGTH, body.len().into());
+    }
     let view = node.cluster.view();
     // A starting node may know only some of the members, and would skip the rest silently.
     if node.cluster.is_starting() || view.ring.is_empty() {
@@ -170,7 +172,7 @@ async fn broadcast(
     let members = view.members.iter();
     let members = members.filter(|member| is_counted(member) && member.standing.is_serving);
     let statuses = members.map(async |member| {
-        let sending = send_to(node, member, head.clone(), body.clone());
+        let sending = send_to(node, member, head.clone(), body.clone(), summary);
         let late = |_| Err(unreached(member, "its app did not respond within 10 s"));
         let result = timeout(ROUTE_TIMEOUT, sending).await.unwrap_or_else(late);
         let status = result.unwrap_or_else(|error| {
@@ -195,6 +197,7 @@ async fn send_to(
     member: &Member,
     head: Parts,
     body: Bytes,
+    summary: &Summary,
 ) -> Result<Option<StatusCode>, Error> {
     let offer = Offer {
         target: Target::Node(member.id.clone()),
@@ -207,7 +210,9 @@ async fn send_to(
         Err(refusal) => return Err(unreached(member, refusal)),
     };
     let request = Request::from_parts(head, full(body));
-    let reply = node.send(route, request, &CancellationToken::new()).await?;
+    let reply = node
+        .send(route, request, summary, &CancellationToken::new())
+        .await?;
     let (head, body) = reply.response.into_parts();
     node.tasks.spawn(timeout(ROUTE_TIMEOUT, discard(body)));
     Ok(Some(head.status))

@@ -12,7 +12,7 @@ use ringpost_net::runtime::log_throttle::LogThrottle;
 use crate::downstream::Exchange;
 use crate::error::Error;
 use crate::forward::{Forwarder, Reply};
-use crate::rules::headers::{Sender, prepare_request};
+use crate::rules::headers::{Sender, is_last_request, prepare_request};
 use crate::rules::key::{self, AmbiguousKey};
 use crate::rules::reuse::Origin;
 
@@ -31,6 +31,11 @@ impl ClientPort {
         exchange: &mut Exchange<'_>,
     ) -> Result<Reply, Error> {
         let (mut head, body) = request.into_parts();
+        let origin = if is_last_request(&head) {
+            Origin::LAST
+        } else {
+            origin
+        };
         prepare_request(&mut head, sender).map_err(Error::BadRequest)?;
         // Look for the key in the request as the app will see it.
         let key = key::find(&node.config.keys, &head.uri, &head.headers);

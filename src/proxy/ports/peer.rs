@@ -104,7 +104,9 @@ impl Handler for PeerConnection {
                 exchange.summary.client = last_forwarder(headers).map(client);
                 exchange.summary.key = headers.get(KEY).cloned();
                 let request = request.map(Incoming::boxed);
-                return node.send(route, request, exchange.reset).await;
+                return node
+                    .send(route, request, &exchange.summary, exchange.reset)
+                    .await;
             }
             self.on_call(request).await
         })

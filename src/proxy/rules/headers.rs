@@ -70,10 +70,8 @@ pub fn prepare_request(head: &mut request::Parts, sender: Sender) -> Result<(), 
         [only] if only.as_bytes().eq_ignore_ascii_case(b"chunked") => true,
         _ => return Err("the only supported transfer encoding is chunked"),
     };
-    let has_body = is_chunked
-        || headers
-            .get(CONTENT_LENGTH)
-            .is_some_and(|length| length != "0");
+    let length = headers.get(CONTENT_LENGTH);
+    let has_body = is_chunked || length.is_some_and(|length| length != "0");
     // RFC 6455 requires HTTP/1.1, but by default, nginx passes a handshake on as HTTP/1.0.
     let is_handshake = head.method == Method::GET
         && !has_body
@@ -98,6 +96,11 @@ pub fn prepare_request(head: &mut request::Parts, sender: Sender) -> Result<(), 
     head.version = Version::HTTP_11;
     head.uri = origin_form(&head.uri);
     Ok(())
+}
+
+/// Returns whether a client's connection ends with this request, before it has been prepared.
+pub fn is_last_request(head: &request::Parts) -> bool {
+    head.version != Version::HTTP_11 || has_token(&head.headers, &CONNECTION, "close")
 }
 
 /// Returns the value of [`KEY`] for a key.

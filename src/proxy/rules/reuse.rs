@@ -17,6 +17,8 @@ pub struct Origin(pub u64);
 impl Origin {
     /// All requests on admin ports, which come from the app itself.
     pub const APP: Self = Self(0);
+    /// Any client whose connection ends with this request.
+    pub const LAST: Self = Self(1);
 }
 
 /// What kind of connection a request needs.
@@ -52,13 +54,13 @@ impl Reuse {
     /// Judges a prepared request.
     pub fn after_request(usage: Usage, method: &Method, headers: &HeaderMap) -> Self {
         let expects_body = [Method::POST, Method::PUT, Method::PATCH].contains(method);
-        // Many apps respond to HEAD with a body, and ignore the body of a GET.
-        if usage == Usage::Stream || method == Method::HEAD || has_body(headers) && !expects_body {
-            Self::Nobody
-        } else if has_body(headers) || authenticates_connection(headers) {
-            Self::SameOrigin
-        } else {
-            Self::Anyone
+        match usage {
+            Usage::Stream => Self::Nobody,
+            // Many apps respond to HEAD with a body, and ignore the body of a GET.
+            _ if method == Method::HEAD || authenticates_connection(headers) => Self::Nobody,
+            _ if !has_body(headers) => Self::Anyone,
+            Usage::Request(origin) if expects_body && origin != Origin::LAST => Self::SameOrigin,
+            Usage::Request(_) => Self::Nobody,
         }
     }
 
@@ -66,8 +68,8 @@ impl Reuse {
     /// the whole request had been sent.
     #[must_use]
     pub fn after_response(self, status: StatusCode, headers: &HeaderMap, is_early: bool) -> Self {
-        // An app that rejects a request rarely reads its body first. NTLM logs in through a 401.
-        let is_rejection = self == Self::SameOrigin && !status.is_success() && status != 401;
+        // An app that rejects a request rarely reads its body first.
+        let is_rejection = self == Self::SameOrigin && !status.is_success();
         let forbids_body = [StatusCode::NO_CONTENT, StatusCode::NOT_MODIFIED].contains(&status);
         if is_early || is_rejection || forbids_body && has_body(headers) {
             Self::Nobody
@@ -104,7 +106,7 @@ mod tests {
 
     fn after(method: &str, lines: &[&str]) -> Reuse {
         let (method, headers) = (method.parse().unwrap(), headers(lines));
-        let usage = Usage::of(&method, &headers, Origin(1));
+        let usage = Usage::of(&method, &headers, Origin(7));
         Reuse::after_request(usage, &method, &headers)
     }
 
@@ -117,7 +119,7 @@ mod tests {
             after("PUT", &["transfer-encoding: chunked"]),
             Reuse::SameOrigin
         );
-        assert_eq!(after("GET", &["authorization: ntlm a"]), Reuse::SameOrigin);
+        assert_eq!(after("GET", &["authorization: ntlm a"]), Reuse::Nobody);
         assert_eq!(after("GET", &["content-length: 1"]), Reuse::Nobody);
         assert_eq!(after("HEAD", &[]), Reuse::Nobody);
         assert_eq!(after("GET", &["upgrade: websocket"]), Reuse::Nobody);
@@ -132,7 +134,7 @@ mod tests {
         assert_eq!(after(Reuse::Anyone, 404, &[], false), Reuse::Anyone);
         assert_eq!(after(Reuse::SameOrigin, 204, &[], false), Reuse::SameOrigin);
         assert_eq!(after(Reuse::SameOrigin, 200, &[], true), Reuse::Nobody);
-        assert_eq!(after(Reuse::SameOrigin, 404, &[], false), Reuse::Nobody);
+        assert_eq!(after(Reuse::SameOrigin, 401, &[], false), Reuse::Nobody);
         let with_body = ["content-length: 2"];
         assert_eq!(after(Reuse::Anyone, 304, &with_body, false), Reuse::Nobody);
     }
