@@ -1,13 +1,14 @@
 //! The admin port and the command line.
 
+use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::process::{Command, Stdio};
 
 use ringpost_testkit::node::{binary, run};
 use ringpost_testkit::process::first_line;
-use ringpost_testkit::{KillOnDrop, TIMEOUT, http, scaled, wait_until};
+use ringpost_testkit::{KillOnDrop, TIMEOUT, http, scaled, skipped, wait_until};
 use serde_json::{Value, json};
 
-use crate::proxies::{API_KEY, Proxies, holder};
+use crate::proxies::{API_KEY, Proxies, holder, status_cell};
 
 #[test]
 fn a_full_api_key_reaches_the_app_of_a_key_or_all_apps() {
@@ -24,7 +25,7 @@ fn a_full_api_key_reaches_the_app_of_a_key_or_all_apps() {
         let headers = [("Authorization", &*format!("Bearer {key}")), extra];
         http::call(admin, (method, target), &headers, b"hello").unwrap()
     };
-    let forged = ("Ringpost-From", "forged");
+    let forged = ("Ringpost-Key", "forged");
     for target in ["/v1/keys/a/push", "/v1/all/push"] {
         assert_eq!(http::get(admin, target).unwrap().status, 401);
         assert_eq!(call("GET", target, READER, forged).status, 403);
@@ -43,13 +44,17 @@ fn a_full_api_key_reaches_the_app_of_a_key_or_all_apps() {
             forged,
         );
         assert_eq!(response.text(), holder(proxies.node(0), &key));
+        let app = proxies.apps.iter().find(|app| app.name == response.text());
+        assert_eq!(app.unwrap().last_request().header("ringpost-key"), key);
     }
-    let hop_by_hop = ("Connection", "Ringpost-From");
-    let all = || call("PUT", "/v1/all/a%2Fb/c?room=1", API_KEY, hop_by_hop);
+    let all = || call("PUT", "/v1/all/a%2Fb/c?room=1", API_KEY, forged);
     assert_eq!(
         all().json(),
         json!({"nodes": {"n1": 200, "n2": 200, "n3": 200}})
     );
+    for app in &proxies.apps {
+        assert_eq!(app.last_request().header("ringpost-key"), "");
+    }
     proxies.apps[2].stop();
     let response = all();
     assert_eq!(response.status, 200);
@@ -64,7 +69,7 @@ fn a_full_api_key_reaches_the_app_of_a_key_or_all_apps() {
             (&*request.line, &*request.body),
             ("PUT /a%2Fb/c?room=1 HTTP/1.1", "hello")
         );
-        assert_eq!(request.header("ringpost-from"), "n1");
+        assert_eq!(request.header("ringpost-from"), "");
         assert_eq!(request.header("authorization"), "");
     }
 }
@@ -95,6 +100,22 @@ fn commands_and_metrics_use_the_admin_port_and_the_client_port_belongs_to_the_ap
         node.metric("ringpost_proxy_websockets") == 2
     });
     node.wait_for_log("no key");
+    // Only the entry node times a request, and only the holder has its key.
+    for (name, values) in [("request_seconds_count", [8, 0]), ("holds", [0, 1])] {
+        let metric = |index| {
+            proxies
+                .node(index)
+                .metric(&format!("ringpost_proxy_{name}"))
+        };
+        assert_eq!([0, 1].map(metric), values, "{name}");
+    }
+    for resource in ["connections", "holds", "files", "ports"] {
+        let name = format!("ringpost_proxy_utilization{{resource=\"{resource}\"}}");
+        let used = proxies
+            .node(usize::from(resource == "holds"))
+            .metric_f64(&name);
+        assert!(used > 0.0 && used < 0.1, "{resource}: {used}");
+    }
 
     let admin = format!("--node=http://{}", node.admin);
     let (status, ok) = run(&["status", &admin]);
@@ -102,9 +123,65 @@ fn commands_and_metrics_use_the_admin_port_and_the_client_port_belongs_to_the_ap
         ok && status.contains("n1") && status.contains("n2"),
         "{status}"
     );
+    assert_eq!(
+        ["n1", "n2"].map(|id| status_cell(node, id, "holds")),
+        ["0", "1"]
+    );
     let (located, ok) = run(&["locate", &admin, &key]);
     assert!(ok && located.contains("n2"), "{located}");
     assert!(run(&["health", &admin]).1 && run(&["health", "--ready", &admin]).1);
+}
+
+#[test]
+fn without_api_keys_other_machines_get_only_probes_and_metrics() {
+    let mut proxies = Proxies::reserve(1, &[]);
+    let node = &mut proxies.cluster.nodes[0];
+    node.seeds.clear();
+    node.admin = (Ipv4Addr::UNSPECIFIED, 0).into();
+    node.start();
+    node.admin.set_ip(Ipv4Addr::LOCALHOST.into());
+    node.wait_ready();
+    let loopback = node.admin;
+    let private = ["/v1/keys/a/", "/v1/all/", "/v1/cluster", "/locate?user=a"];
+    let get = |address: SocketAddr, target: &str, host: &str| {
+        let request = format!(
+            "GET {target} HTTP/1.1\r\nHost: {host}:{}\r\n\r\n",
+            address.port()
+        );
+        http::exchange(address, request.as_bytes()).unwrap().status
+    };
+    for target in private {
+        for host in ["127.0.0.1", "localhost", "[::1]"] {
+            assert_eq!(get(loopback, target, host), 200, "{host}{target}");
+        }
+        // A website can make a browser reach loopback under each of these names.
+        for host in [
+            "0.0.0.0",
+            "[::]",
+            "[::ffff:127.0.0.1]",
+            "[::ffff:7f00:1]",
+            "a.example",
+        ] {
+            assert_eq!(get(loopback, target, host), 403, "{host}{target}");
+        }
+    }
+
+    // Connecting a UDP socket selects a local address, and sends nothing.
+    let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
+    let own = socket
+        .connect("198.51.100.1:9")
+        .and_then(|()| socket.local_addr());
+    let Some(own) = own.ok().filter(|own| !own.ip().is_loopback()) else {
+        return skipped("this machine has only loopback addresses");
+    };
+    let remote = SocketAddr::new(own.ip(), loopback.port());
+    for target in ["/healthz", "/readyz", "/metrics"] {
+        assert_eq!(get(remote, target, "a.example"), 200, "{target}");
+    }
+    for target in private.into_iter().chain(["/v1/log-filter"]) {
+        assert_eq!(get(remote, target, "127.0.0.1"), 403, "{target}");
+    }
+    assert_eq!(proxies.requests().len(), 2 * 3);
 }
 
 #[test]
@@ -122,7 +199,6 @@ fn settings_are_checked_and_the_id_defaults_to_the_peer_address() {
         "--key=path:0",
         "--key=body:room",
         "--peer-listen=192.0.2.1:1",
-        "--admin-listen=0.0.0.0:0",
         "--handoff-delay=never",
         "--handoff-delay=-1s",
         "--handoff-delay=25h",
@@ -132,7 +208,12 @@ fn settings_are_checked_and_the_id_defaults_to_the_peer_address() {
     ] {
         assert!(!check(flag).1, "{flag}");
     }
-    for flag in ["--handoff-delay=0s", "--rebalance=never", "--rebalance=24h"] {
+    for flag in [
+        "--handoff-delay=0s",
+        "--rebalance=never",
+        "--rebalance=24h",
+        "--admin-listen=0.0.0.0:0",
+    ] {
         assert!(check(flag).1, "{flag}");
     }
     assert!(!run(&[proxy[0], proxy[1], "--check"]).1 && !run(&[proxy[0], proxy[2], "--check"]).1);

@@ -1,8 +1,11 @@
 //! The app behind a node.
 //!
-//! It responds with its name, echoes WebSocket frames, and records requests and Close codes. A test
-//! handles requests for `/manual` itself, through [`App::accept`]. A WebSocket at `/rooms`
+//! It responds with its name, keeps connections alive, echoes WebSocket frames, and records
+//! requests and Close codes. At `/crash`, it hangs up without a response. A WebSocket at `/rooms`
 //! joins one of the [`Rooms`], and each message updates it before the echo acknowledges that.
+//!
+//! A test handles requests for `/manual` itself, through [`App::accept`]. It then owns the
+//! connection, so its response needs `Connection: close` if further requests follow.
 
 use std::io::{self, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -68,9 +71,10 @@ impl App {
                 .take_while(|_| !lock(&state).is_stopped)
                 .map(Arc::new)
             {
+                let number = lock(&state).connections.len();
                 lock(&state).connections.push(Arc::downgrade(&stream));
                 let (name, state) = (name.clone(), Arc::clone(&state));
-                thread::spawn(move || serve(&name, &state, &stream));
+                thread::spawn(move || serve(&name, &state, &stream, number));
             }
         }));
     }
@@ -122,39 +126,59 @@ fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
     state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn serve(name: &str, state: &Mutex<State>, mut stream: &TcpStream) -> io::Result<()> {
+fn serve(
+    name: &str,
+    state: &Mutex<State>,
+    mut stream: &TcpStream,
+    connection: usize,
+) -> io::Result<()> {
     let mut wire = Wire::new(stream.try_clone()?);
-    let mut request = wire.head()?;
-    if request.target() == "/health" {
-        let status = if lock(state).is_failing { 500 } else { 204 };
-        return stream.write_all(format!("HTTP/1.1 {status} Health\r\n\r\n").as_bytes());
-    }
-    if request.target().starts_with("/manual") {
+    loop {
+        let mut request = Message {
+            connection,
+            ..wire.head()?
+        };
+        if request.target() == "/health" {
+            let status = if lock(state).is_failing { 500 } else { 204 };
+            let head = format!("HTTP/1.1 {status} Health\r\nConnection: close\r\n\r\n");
+            return stream.write_all(head.as_bytes());
+        }
+        if request.target().starts_with("/manual") {
+            lock(state).requests.push(request.clone());
+            lock(state).manual.push((request, wire));
+            return Ok(());
+        }
+        let body = wire.body(&mut request);
         lock(state).requests.push(request.clone());
-        lock(state).manual.push((request, wire));
-        return Ok(());
-    }
-    let body = wire.body(&mut request);
-    lock(state).requests.push(request.clone());
-    body?;
-    if request.header("upgrade") != "websocket" {
+        body?;
+        if request.target().starts_with("/crash") {
+            return stream.shutdown(Shutdown::Both);
+        }
+        if request.header("upgrade") == "websocket" {
+            return echo(name, state, wire, &request);
+        }
         let head = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n", name.len());
-        return stream.write_all(format!("{head}\r\n{name}").as_bytes());
+        stream.write_all(format!("{head}\r\n{name}").as_bytes())?;
     }
+}
+
+fn echo(name: &str, state: &Mutex<State>, mut wire: Wire, request: &Message) -> io::Result<()> {
     let room = request.target().strip_prefix("/rooms?room=");
     let seat = room.map(|room| lock(state).rooms.join(room, name));
-    stream.write_all(format!("{SWITCH}App: {name}\r\n\r\n").as_bytes())?;
-    stream.set_read_timeout(None)?;
+    wire.0
+        .get_mut()
+        .write_all(format!("{SWITCH}App: {name}\r\n\r\n").as_bytes())?;
+    wire.0.get_ref().set_read_timeout(None)?;
     loop {
         let (opcode, payload) = wire.frame(true)?;
         let echo = ClientFrame::new(opcode, &payload).mask(None).encode();
         if opcode == CLOSE {
             lock(state).close_codes.extend(close_code(&payload));
-            return stream.write_all(&echo);
+            return wire.0.get_mut().write_all(&echo);
         }
         if let Some(seat) = &seat {
             seat.update(String::from_utf8_lossy(&payload).into_owned());
         }
-        stream.write_all(&echo)?;
+        wire.0.get_mut().write_all(&echo)?;
     }
 }

@@ -1,8 +1,8 @@
 //! Keys, streaming, backpressure and retries.
 
 use std::io::{Read as _, Write as _};
-use std::thread;
 use std::time::Duration;
+use std::{fs, thread};
 
 use ringpost_testkit::client::is_timeout;
 use ringpost_testkit::raw_ws::{ClientFrame, LengthForm};
@@ -35,6 +35,18 @@ fn each_request_on_a_connection_is_routed_by_its_first_key() {
         assert_eq!(apps, [expected.as_str(); 4], "key {n}");
         let not_utf8 = app_of(&format!("/?room=%FF{n}"), "");
         assert_eq!(app_of(&format!("/rooms/%ff{n}"), ""), not_utf8);
+        // However a key was spelled, the app gets it in one encoding.
+        let requests = proxies.requests();
+        let count = |key: String| {
+            requests
+                .iter()
+                .filter(|it| it.header("ringpost-key") == key)
+                .count()
+        };
+        assert_eq!(
+            [format!("a%20b%2B%2F%C3%A9{n}"), format!("%FF{n}")].map(count),
+            [4, 2]
+        );
     }
 
     let (a, b) = (proxies.key_of(1), proxies.key_of(2));
@@ -50,6 +62,13 @@ fn each_request_on_a_connection_is_routed_by_its_first_key() {
             "X-Room: 1\r\nX-Room: 2\r\n".into(),
             "n2",
         ),
+        // The app must stay reachable in order to repair a repeated cookie.
+        ("/".into(), format!("Cookie: room={a}; room={b}\r\n"), "n2"),
+        (
+            "/".into(),
+            format!("Cookie: room={b}\r\nCookie: room={a}\r\n"),
+            "n3",
+        ),
         (format!("/?%72oom={b}"), String::new(), "n3"),
         ("/x/?room=".into(), "Cookie: room=\r\n".into(), "n1"),
     ] {
@@ -61,8 +80,6 @@ fn each_request_on_a_connection_is_routed_by_its_first_key() {
         ("/?room=1&room=2", ""),
         ("/?room=1&%72oom=2", ""),
         ("/", "X-Room: 1\r\nx-room: 2\r\n"),
-        ("/", "Cookie: room=1; room=2\r\n"),
-        ("/", "Cookie: room=1\r\nCookie: room=2\r\n"),
     ] {
         let response = proxies.connect(0).get(target, headers);
         assert_eq!(response.status(), 400, "{target} {headers}");
@@ -112,7 +129,7 @@ fn http_and_websockets_pass_unchanged_through_one_node_or_two() {
         client.send(format!("GET /manual?room={key} HTTP/1.0\r\n\r\n"));
         let (_, mut app) = proxies.apps[1].accept();
         app.send(format!(
-            "HTTP/1.1 200 OK\r\n{CHUNKED}\r\n3\r\nold\r\n0\r\n\r\n"
+            "HTTP/1.1 200 OK\r\nConnection: close\r\n{CHUNKED}\r\n3\r\nold\r\n0\r\n\r\n"
         ));
         assert_eq!(client.head().unwrap().status(), 200);
         client.0.read_to_string(&mut text).unwrap();
@@ -214,11 +231,13 @@ fn a_request_is_retried_only_until_an_app_may_have_seen_it() {
 
 #[test]
 fn stalled_connections_buffer_little_and_block_nobody() {
+    /// Linux lets a single send buffer grow to this size, and the path has two of the nodes'.
+    const BYTES_MAX: usize = 4 << 20;
     let proxies = Proxies::reserve(2, &[]).started();
     let key = proxies.key_of(1);
     let route = (0, key.as_str(), 1);
-    let (uploader, app) = proxies.manual(route, "PUT", ENDLESS);
-    let mut stalled = vec![(uploader, app)];
+    let (uploader, _app) = proxies.manual(route, "PUT", ENDLESS);
+    let mut stalled = Vec::new();
     for _ in 0..10 {
         let (client, mut app) = proxies.tunnel(route);
         let endless = ClientFrame::binary("").length(LengthForm::Bits64(1 << 30));
@@ -230,8 +249,9 @@ fn stalled_connections_buffer_little_and_block_nobody() {
     }
     thread::scope(|scope| {
         for (sender, _) in &stalled {
-            scope.spawn(|| fill(sender));
+            scope.spawn(|| fill(sender, BYTES_MAX));
         }
+        fill(&uploader, BYTES_MAX + receive_buffer_max());
     });
     assert_echoes(&mut proxies.websocket(0, &key, 1));
     assert_eq!(
@@ -240,16 +260,25 @@ fn stalled_connections_buffer_little_and_block_nobody() {
     );
 }
 
+/// Returns how far the kernel grows a socket's receive buffer. A node allows that only for clients,
+/// whose uploads would otherwise be slow over a long distance.
+fn receive_buffer_max() -> usize {
+    let sizes = fs::read_to_string("/proc/sys/net/ipv4/tcp_rmem").unwrap_or_default();
+    let max = sizes
+        .split_whitespace()
+        .last()
+        .and_then(|it| it.parse().ok());
+    max.unwrap_or(8 << 20)
+}
+
 /// Writes until the connection blocks.
-fn fill(sender: &Wire) {
-    /// Linux lets a single send buffer grow to this size, and the path has two of the nodes'.
-    const BYTES_MAX: usize = 4 << 20;
+fn fill(sender: &Wire, bytes_max: usize) {
     let mut stream = sender.0.get_ref();
     let socket = TcpSocket::from_std_stream(stream.try_clone().expect("a free descriptor"));
     socket.set_send_buffer_size(65_536).expect("a valid size");
     let timeout = Some(Duration::from_millis(500));
     stream.set_write_timeout(timeout).expect("a valid timeout");
-    let error = (0..BYTES_MAX / 16_384).find_map(|_| stream.write_all(&[0; 16_384]).err());
+    let error = (0..bytes_max / 16_384).find_map(|_| stream.write_all(&[0; 16_384]).err());
     let error = error.expect("the nodes stop reading");
     assert!(is_timeout(&error), "{error}");
 }

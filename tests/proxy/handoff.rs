@@ -106,6 +106,15 @@ fn the_delay_starts_when_the_app_is_done_and_requests_wait_for_it() {
             });
         }
     });
+    let log = proxies.node(1).log_text();
+    let summaries: Vec<_> = log
+        .lines()
+        .filter(|it| it.contains("moving keys"))
+        .collect();
+    assert!(
+        matches!(summaries[..], [only] if only.ends_with("keys=4")),
+        "{log}"
+    );
 }
 
 #[test]

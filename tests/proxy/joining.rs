@@ -4,19 +4,17 @@ use std::net::TcpListener;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use ringpost_testkit::node::run;
 use ringpost_testkit::wait::retry;
 use ringpost_testkit::{Node, Signal, TIMEOUT, holds_for, scaled, wait_until};
 
 use crate::files::{secret, set_secrets};
-use crate::proxies::{Proxies, assert_took, holds, ring};
+use crate::proxies::{
+    Case, POLL_INTERVAL, Proxies, assert_took, holds, ring, status, status_cell, wait_for_status,
+};
 use crate::wire::EVENTS;
 
 /// Outlasts the 10 s after which a node may start a ring.
 const PATIENCE: Duration = Duration::from_secs(12);
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
-
-type Case = fn(Proxies);
 
 /// Each case has a cluster of its own. They run together, because they all wait for 10 s.
 #[test]
@@ -30,12 +28,7 @@ fn a_node_serves_only_once_it_cannot_split_a_ring() {
         (2, an_unreachable_node_stays_out_of_the_ring),
         (3, a_node_that_has_left_is_called_again_only_if_it_is_a_seed),
     ];
-    thread::scope(|scope| {
-        for (count, case) in cases {
-            let proxies = Proxies::reserve(count, &[]);
-            scope.spawn(move || case(proxies));
-        }
-    });
+    Proxies::run_together(&[], &cases);
 }
 
 /// Starts a node with these nodes as its seeds. Returns a time just before it started.
@@ -60,10 +53,6 @@ fn wait_for_reason(node: &Node, words: &str) {
         let status = status(node);
         status.contains(words).then_some(()).ok_or(status)
     });
-}
-
-fn status(node: &Node) -> String {
-    run(&["status", &format!("--node=http://{}", node.admin)]).0
 }
 
 /// Returns whether a node is unready, outside its own ring, and without holds.
@@ -137,6 +126,12 @@ fn rejected_seeds_form_no_second_ring(mut proxies: Proxies) {
         assert!(view.member(other).is_some(), "they have met: {view:?}");
         wait_for_reason(node, "--cluster-secret-file");
         wait_for_reason(node, "stop all nodes");
+        wait_for_status(
+            node,
+            &format!("{} is not in the ring: it has not joined", node.id),
+        );
+        assert_eq!(status_cell(node, &node.id, "app"), "passing");
+        assert_eq!(node.metric("ringpost_proxy_app_up"), 1);
     }
     assert_eq!(ring(proxies.node(0)), ["n1"]);
 
@@ -195,9 +190,8 @@ fn an_unreachable_node_stays_out_of_the_ring(mut proxies: Proxies) {
         n1.is_ready() && ring(n1) == ["n1"] && n1.get(&target).text() == "n1" && is_idle(n2)
     });
     wait_for_reason(n2, "--advertise-peer");
-    wait_until(scaled(TIMEOUT), "n1 names the address", || {
-        status(n1).contains(&format!("no peer has reached n2 at {nowhere}"))
-    });
+    wait_for_status(n1, "n2 is not in the ring: no peer has reached");
+    assert_eq!(status_cell(n1, "n2", "peer"), nowhere.to_string());
 }
 
 fn a_node_that_has_left_is_called_again_only_if_it_is_a_seed(mut proxies: Proxies) {

@@ -6,8 +6,10 @@ use std::time::Instant;
 use ringpost_testkit::{Signal, TIMEOUT, holds_for, scaled, wait_until};
 use serde_json::json;
 
-use crate::proxies::{DELAY, DELAY_FLAG, Proxies, SECOND, assert_echoes, assert_took, holds};
-use crate::wire::EVENTS;
+use crate::proxies::{
+    DELAY, DELAY_FLAG, Proxies, SECOND, assert_echoes, assert_took, holds, wait_for_status,
+};
+use crate::wire::{EVENTS, SWITCH, UPGRADE};
 
 #[test]
 fn health_decides_who_gets_new_keys_and_only_a_refusing_app_loses_its_own() {
@@ -43,6 +45,16 @@ fn health_decides_who_gets_new_keys_and_only_a_refusing_app_loses_its_own() {
     assert_took(start, 10);
     let n2 = proxies.node(failing);
     assert_eq!(n2.metric("ringpost_proxy_in_ring"), 0);
+    wait_for_status(
+        proxies.node(recovering),
+        "n2 is not in the ring: its app is down",
+    );
+    wait_for_status(
+        proxies.node(recovering),
+        "n2's app failed its check: /health returned 500",
+    );
+    let log = proxies.node(refusing).log_text();
+    assert_eq!(log.matches("moving all keys away").count(), 1, "{log}");
     assert_eq!(n2.get("/no-key").text(), "n1");
     for (key, app) in [
         (&keys[failing], failing),
@@ -78,6 +90,10 @@ fn nodes_with_different_key_sources_join_with_a_warning() {
     wait_until(scaled(TIMEOUT), "n1 warns", || {
         proxies.node(0).log_text().contains("different --key")
     });
+    wait_for_status(
+        proxies.node(0),
+        "n2 has --key query:room,cookie:room, but n1 has query:room",
+    );
 }
 
 #[test]
@@ -96,6 +112,7 @@ fn sigterm_leaves_the_ring_then_releases_all_keys_and_then_leaves_the_cluster() 
     let unanswered = routes.map(|route| proxies.manual(route, "GET", EVENTS));
     let (mut polling, mut app) = proxies.manual(routes[0], "GET", "");
     let mut staying = proxies.websocket(0, &of_n1, 0);
+    let (mut upgrading, mut upgraded) = proxies.manual(routes[2], "GET", UPGRADE);
 
     proxies.cluster.signal(&[1], Signal::Terminate);
     for (mut client, mut app) in tunnels {
@@ -115,6 +132,19 @@ fn sigterm_leaves_the_ring_then_releases_all_keys_and_then_leaves_the_cluster() 
     wait_until(scaled(SECOND), "the client port is closed", || {
         TcpStream::connect(proxies.node(1).listen).is_err()
     });
+    // Some clients reject a 101 with `Connection: close`.
+    upgraded.send(format!("{SWITCH}\r\n"));
+    let switch = upgrading.response();
+    assert_eq!(
+        (
+            switch.status(),
+            &*switch.header("connection").to_lowercase()
+        ),
+        (101, "upgrade")
+    );
+    upgrading.expect_close(false, 1012);
+    drop((upgrading, upgraded));
+    wait_for_status(proxies.node(0), "n2 is not in the ring: it is stopping");
     holds_for(DELAY, "n2 is a member, but not in the ring", || {
         let view = proxies.node(0).view().unwrap();
         view.state("n2") != "down" && !view.on_ring("n2")

@@ -1,10 +1,14 @@
 //! A cluster of proxy nodes and their apps. An app is named after its node.
 
+use std::thread;
 use std::time::{Duration, Instant};
 
 use ringpost_testkit::cluster::free_addresses;
+use ringpost_testkit::node::run;
 use ringpost_testkit::raw_ws::{ClientFrame, RawWs};
+use ringpost_testkit::wait::retry;
 use ringpost_testkit::{Cluster, Node, TIMEOUT, View, http, scaled, wait_until};
+use serde_json::Value;
 
 use crate::app::App;
 use crate::files::write;
@@ -17,6 +21,12 @@ pub const SECOND: Duration = Duration::from_secs(1);
 /// The handoff delay of tests that measure it, and the flag that sets it.
 pub const DELAY: Duration = SECOND;
 pub const DELAY_FLAG: &str = "--handoff-delay=1s";
+/// The flag that [`log_lines`] and [`assert_logged`] need.
+pub const JSON_LOG: &str = "--log-format=json";
+pub const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A part of a test, which gets a cluster that has not been started.
+pub type Case = fn(Proxies);
 
 pub struct Proxies {
     pub cluster: Cluster,
@@ -46,6 +56,16 @@ impl Proxies {
         }
     }
 
+    /// Runs cases at the same time, each with its own cluster of the given size.
+    pub fn run_together(args: &[&str], cases: &[(usize, Case)]) {
+        thread::scope(|scope| {
+            for &(count, case) in cases {
+                let proxies = Self::reserve(count, args);
+                scope.spawn(move || case(proxies));
+            }
+        });
+    }
+
     #[track_caller]
     pub fn started(mut self) -> Self {
         let all = self.cluster.all();
@@ -60,6 +80,13 @@ impl Proxies {
 
     pub fn flag(&mut self, index: usize, flag: &str) {
         self.cluster.nodes[index].args.push(flag.to_owned());
+    }
+
+    /// Puts a node in front of another server than its [`App`].
+    pub fn set_upstream(&mut self, index: usize, address: &str) {
+        let args = &mut self.cluster.nodes[index].args;
+        args.retain(|arg| !arg.starts_with("--upstream"));
+        args.push(format!("--upstream={address}"));
     }
 
     /// Passes a file with this text to a node. Returns its path.
@@ -202,6 +229,74 @@ pub fn holder(node: &Node, key: &str) -> String {
 pub fn holds(node: &Node) -> u64 {
     let view = get_admin(node, "/v1/cluster").json();
     view["holds"].as_u64().expect("a number")
+}
+
+/// Returns the output of `ringpost status`.
+pub fn status(node: &Node) -> String {
+    run(&["status", &format!("--node=http://{}", node.admin)]).0
+}
+
+#[track_caller]
+pub fn wait_for_status(node: &Node, words: &str) {
+    retry(POLL_INTERVAL, scaled(TIMEOUT), || {
+        let status = status(node);
+        status.contains(words).then_some(()).ok_or(status)
+    });
+}
+
+/// Returns a cell from the table of members in `ringpost status`.
+#[track_caller]
+pub fn status_cell(node: &Node, member: &str, column: &str) -> String {
+    let status = status(node);
+    let row = |first: &str| {
+        let mut rows = status.lines().map(str::split_whitespace);
+        let row = rows.find(|row| {
+            row.clone()
+                .next()
+                .is_some_and(|it| it.eq_ignore_ascii_case(first))
+        });
+        row.unwrap_or_else(|| panic!("no row starts with {first}: {status}"))
+    };
+    let cell = row("id")
+        .zip(row(member))
+        .find(|(name, _)| name.eq_ignore_ascii_case(column));
+    cell.unwrap_or_else(|| panic!("no column {column}: {status}"))
+        .1
+        .to_owned()
+}
+
+/// Returns the fields and the `level` of each line that a node has logged.
+pub fn log_lines(node: &Node) -> Vec<Value> {
+    let parse = |line| {
+        let mut line: Value = serde_json::from_str(line).ok()?;
+        line["fields"]["level"] = line["level"].take();
+        Some(line["fields"].take())
+    };
+    node.log_text().lines().filter_map(parse).collect()
+}
+
+/// Waits for the log line of a failed request, with these `fields` and a `cause` that contains
+/// these words. A field that is null must be absent.
+#[track_caller]
+pub fn assert_logged(node: &Node, fields: &Value, cause: &str) {
+    let text = |value: &Value| {
+        value
+            .as_str()
+            .map_or_else(|| value.to_string(), |it| it.replace('"', ""))
+    };
+    let is_match = |line: &Value| {
+        let mut fields = fields.as_object().expect("an object").iter();
+        fields.all(|(name, value)| text(&line[name]) == text(value))
+            && text(&line["cause"]).contains(cause)
+    };
+    retry(POLL_INTERVAL, scaled(TIMEOUT), || {
+        let error = || format!("no line has {fields} and {cause:?}:\n{}", node.log_text());
+        log_lines(node)
+            .iter()
+            .any(is_match)
+            .then_some(())
+            .ok_or_else(error)
+    });
 }
 
 /// Asserts that a timer, started at or after `start`, has just expired. A health check can make it

@@ -7,13 +7,14 @@ use std::sync::Arc;
 use ringpost_testkit::raw_ws::{ClientFrame, TEXT};
 use ringpost_testkit::{TIMEOUT, http, scaled, wait_until};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
+use serde_json::json;
 
 use crate::files::{Ca, set_certificate};
-use crate::proxies::{Proxies, assert_echoes, ring};
-use crate::wire::{CHUNKED, SWITCH, UPGRADE, Wire};
+use crate::proxies::{JSON_LOG, Proxies, assert_echoes, assert_logged, ring};
+use crate::wire::{CHUNKED, OK, SWITCH, UPGRADE, Wire};
 
 /// CGI and its descendants read an underscore in a header name as a hyphen.
-const FORGED: &str = "Ringpost-From: forged\r\nringpost_from: forged\r\nRINGPOSTKEY: forged\r\n\
+const FORGED: &str = "Ringpost-Key: forged\r\nringpost_key: forged\r\nRINGPOSTKEY: forged\r\n\
     X-Forwarded-For: forged\r\nX_Forwarded_For: forged\r\nX-Forwarded-Proto: forged\r\n\
     X-Forwarded-Host: forged\r\nForwarded: for=forged\r\nX-Real-IP: forged\r\n";
 
@@ -27,22 +28,24 @@ fn a_client_cannot_forge_headers_or_smuggle_a_request() {
     let address = proxies.connect(0).0.get_ref().local_addr().unwrap().ip();
     for entry in [0, 1] {
         let route = (entry, key.as_str(), 1);
-        let hop_by_hop = "Connection: X-Forwarded-For, X-Forwarded-Proto, Host\r\n";
+        let hop_by_hop =
+            "Connection: X-Forwarded-For, X-Forwarded-Proto, Host, Ringpost-Key, X-User\r\n";
         for extra in ["", hop_by_hop, UPGRADE] {
             proxies
                 .connect(entry)
-                .get(&target, &format!("{FORGED}{extra}"));
+                .get(&target, &format!("{FORGED}{extra}X-User: alice\r\n"));
             let seen = proxies.apps[1].last_request();
-            let values = ["host", "x-forwarded-for", "x-forwarded-proto"].map(|n| seen.header(n));
+            let names = ["host", "x-forwarded-for", "x-forwarded-proto", "x-user"];
+            let values = names.map(|name| seen.header(name));
             assert_eq!(
                 values,
-                ["app.example", &address.to_string(), "http"],
+                ["app.example", &address.to_string(), "http", "alice"],
                 "{extra}"
             );
         }
 
         let mut client = proxies.connect(entry);
-        let trailers = "Trailer: Ringpost-From, X-Forwarded-For\r\nTE: trailers\r\n";
+        let trailers = "Trailer: Ringpost-Key, X-Forwarded-For\r\nTE: trailers\r\n";
         client.request(&format!("POST {target}"), &format!("{CHUNKED}{trailers}"));
         client.send(format!("1\r\na\r\n0\r\n{FORGED}\r\n"));
         assert_eq!(client.response().body, "n2");
@@ -69,7 +72,7 @@ fn a_client_cannot_forge_headers_or_smuggle_a_request() {
     let reported = "X-Forwarded-For: 203.0.113.7\r\nX-Forwarded-Proto: https\r\n";
     proxies
         .connect(2)
-        .get(&target, &format!("{reported}Ringpost-From: forged\r\n"));
+        .get(&target, &format!("{reported}Ringpost-Key: forged\r\n"));
     let seen = proxies.apps[1].last_request();
     assert!(
         seen.header("x-forwarded-for").starts_with("203.0.113.7"),
@@ -77,11 +80,17 @@ fn a_client_cannot_forge_headers_or_smuggle_a_request() {
     );
     assert_eq!(seen.header("x-forwarded-proto"), "https");
 
+    assert_eq!(proxies.connect(0).get("/keyless", FORGED).body, "n1");
     for request in proxies.requests() {
-        for (name, value) in &request.headers {
-            let is_clean = !name.starts_with("ringpost") && !value.contains("forged");
-            assert!(is_clean, "{request:?}");
-        }
+        let headers = request.headers.iter();
+        assert!(
+            headers.clone().all(|it| !it.1.contains("forged")),
+            "{request:?}"
+        );
+        let ours = headers.filter(|it| it.0.starts_with("ringpost"));
+        let expected = ("ringpost-key".to_owned(), key.clone());
+        let expected = request.target().contains("room=").then_some(&expected);
+        assert!(ours.eq(expected), "{request:?}");
     }
 }
 
@@ -139,16 +148,18 @@ fn the_client_admin_and_peer_ports_use_tls() {
 
 #[test]
 fn connections_headers_and_handshakes_are_bounded() {
-    let mut proxies = Proxies::reserve(3, &["--exempt-networks=192.0.2.0/24"]);
+    let mut proxies = Proxies::reserve(3, &["--exempt-networks=192.0.2.0/24", JSON_LOG]);
     proxies.flag(0, "--max-connections=2");
     proxies.flag(1, "--max-connections-per-address=2");
     proxies.flag(2, "--max-header-bytes=8192");
     proxies.flag(2, "--handshake-timeout=1s");
     let proxies = proxies.started();
-    for (entry, status) in [(0, 503), (1, 429)] {
+    for (entry, status, flag) in [(0, 503, "--max-connections)"), (1, 429, "-per-address")] {
         let get = || http::get(proxies.node(entry).listen, "/").unwrap().status;
         let sockets = [(); 2].map(|()| proxies.websocket(entry, "", entry));
         assert_eq!(get(), status);
+        let fields = json!({"status": status, "method": "GET", "path": "/"});
+        assert_logged(proxies.node(entry), &fields, flag);
         drop(sockets);
         wait_until(scaled(TIMEOUT), "a slot is free again", || get() == 200);
     }
@@ -161,6 +172,12 @@ fn connections_headers_and_handshakes_are_bounded() {
             .get(&target, &format!("A: {}\r\n", "a".repeat(size)));
         assert_eq!(response.status(), status);
     }
+
+    assert_logged(
+        proxies.node(2),
+        &json!({"status": 431}),
+        "--max-header-bytes",
+    );
 
     let mut established = proxies.websocket(2, "", 2);
     let (mut polling, mut app) = proxies.manual((2, "", 2), "GET", "");
@@ -175,4 +192,81 @@ fn connections_headers_and_handshakes_are_bounded() {
     assert_echoes(&mut established);
     app.send("HTTP/1.1 204 No Content\r\n\r\n");
     assert_eq!(polling.response().status(), 204);
+}
+
+#[test]
+fn behind_a_trusted_proxy_limits_apply_to_each_client_and_connections_may_idle() {
+    let [counting, pacing, distrusting] = [0, 1, 2];
+    let mut proxies = Proxies::reserve(3, &["--handshake-timeout=1s", JSON_LOG]);
+    proxies.flag(counting, "--max-connections-per-address=2");
+    proxies.flag(pacing, "--handshake-rate=1");
+    proxies.flag(pacing, "--handshake-burst=2");
+    for index in [counting, pacing] {
+        proxies.flag(index, "--trusted-proxies=127.0.0.0/8");
+    }
+    let proxies = proxies.started();
+    let [alice, bob] = [1, 2].map(|n| format!("X-Forwarded-For: 203.0.113.{n}\r\n"));
+    let upgrade = |entry, client: &str| {
+        let mut socket = proxies.connect(entry);
+        let status = socket.get("/", &format!("{client}{UPGRADE}")).status();
+        (status == 101).then_some(socket).ok_or(status)
+    };
+    let rejection = json!({"status": 429, "client": "203.0.113.1"});
+
+    // A request counts only until its response, however long the shared connection lasts.
+    let (mut unused, mut shared) = (proxies.connect(counting), proxies.connect(counting));
+    for client in [&alice, &bob].repeat(5) {
+        assert_eq!(shared.get("/", client).status(), 200);
+    }
+    let mut silent = proxies.connect(distrusting);
+
+    let socket = upgrade(counting, &alice).unwrap();
+    let (mut polling, mut app) = proxies.manual((counting, "", counting), "GET", &alice);
+    assert_eq!(upgrade(counting, &alice).err(), Some(429));
+    assert_eq!(proxies.connect(counting).get("/", &alice).status(), 429);
+    assert_logged(proxies.node(counting), &rejection, "-per-address");
+    assert!(upgrade(counting, &bob).is_ok());
+    app.send(OK.replace("OK", "OK\r\nConnection: close"));
+    assert_eq!(polling.response().status(), 200);
+    drop(socket);
+    let mut sockets = Vec::new();
+    wait_until(scaled(TIMEOUT), "both slots are free again", || {
+        sockets.extend(upgrade(counting, &alice));
+        sockets.len() == 2
+    });
+
+    assert_eq!(
+        (0..50).find_map(|_| upgrade(pacing, &alice).err()),
+        Some(429)
+    );
+    assert!(upgrade(pacing, &bob).is_ok());
+    assert_eq!(proxies.connect(pacing).get("/", &alice).status(), 200);
+    assert_logged(proxies.node(pacing), &rejection, "--handshake-rate");
+    wait_until(scaled(TIMEOUT), "the rate allows another handshake", || {
+        upgrade(pacing, &alice).is_ok()
+    });
+
+    // The timeout has closed a younger connection, from an address that is not trusted.
+    silent.expect_end();
+    for connection in [&mut unused, &mut shared] {
+        assert_eq!(connection.get("/", &bob).status(), 200);
+    }
+
+    // nginx passes a handshake on as HTTP/1.0 by default.
+    for app in [counting, pacing] {
+        let (key, mut client) = (proxies.key_of(app), proxies.connect(counting));
+        client.send(format!(
+            "GET /?room={key} HTTP/1.0\r\nHost: a\r\n{UPGRADE}\r\n"
+        ));
+        let switch = client.response();
+        assert_eq!(
+            (
+                switch.status(),
+                &*switch.header("connection").to_lowercase()
+            ),
+            (101, "upgrade")
+        );
+        client.send(ClientFrame::text("hi").encode());
+        assert_eq!(client.frame(false).unwrap(), (TEXT, b"hi".to_vec()));
+    }
 }

@@ -14,6 +14,8 @@ pub const UPGRADE: &str = "Connection: Upgrade\r\nUpgrade: websocket\r\n\
 pub const SWITCH: &str = "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\n\
     Upgrade: websocket\r\nSec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n";
 pub const CHUNKED: &str = "Transfer-Encoding: chunked\r\n";
+/// A complete response that leaves its connection open.
+pub const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok";
 /// The request header of an event stream.
 pub const EVENTS: &str = "Accept: text/event-stream\r\n";
 /// The start of the response to [`EVENTS`].
@@ -29,6 +31,8 @@ pub struct Message {
     pub body: String,
     /// When the head was read.
     pub received: Instant,
+    /// For a request that an app has recorded, the number of the connection that it arrived on.
+    pub connection: usize,
 }
 
 impl Message {
@@ -85,6 +89,17 @@ impl<S: Read + Write> Wire<S> {
         self.response()
     }
 
+    /// Sends a `POST` request with a short body, and reads the response.
+    #[track_caller]
+    pub fn post(&mut self, target: &str, headers: &str) -> Message {
+        self.request(
+            &format!("POST {target}"),
+            &format!("Content-Length: 4\r\n{headers}"),
+        );
+        self.send("body");
+        self.response()
+    }
+
     #[track_caller]
     pub fn response(&mut self) -> Message {
         let mut response = self.head().expect("a response");
@@ -100,6 +115,7 @@ impl<S: Read + Write> Wire<S> {
             headers,
             body,
             received: Instant::now(),
+            connection: 0,
         })
     }
 

@@ -1,0 +1,330 @@
+//! Connections to the app: when they are reused, where they lead, and how many there can be.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, Read, Write};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixListener;
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Instant;
+use std::{env, fs, process, thread};
+
+use ringpost_testkit::client::is_timeout;
+use ringpost_testkit::raw_ws::RawWs;
+use ringpost_testkit::{TIMEOUT, http, scaled, wait_until};
+use serde_json::json;
+
+use crate::proxies::{
+    Case, JSON_LOG, Proxies, SECOND, assert_echoes, assert_logged, assert_took, wait_for_status,
+};
+use crate::wire::{EVENTS, OK, UPGRADE, Wire};
+
+/// The other cases run while the first waits 5 s for its keys to be released.
+#[test]
+fn connections_are_reused_only_when_that_is_safe_and_never_run_out() {
+    let cases: [(usize, Case); 6] = [
+        (2, the_app_can_listen_on_a_unix_socket),
+        (2, many_requests_need_few_connections),
+        (2, an_unclean_exchange_is_the_last_on_its_connection),
+        (2, a_connection_that_carried_a_body_serves_no_other_client),
+        (
+            2,
+            either_side_may_close_an_idle_connection_and_no_request_is_repeated,
+        ),
+        (2, a_full_node_rejects_streams_at_once_and_still_delivers),
+    ];
+    Proxies::run_together(&[JSON_LOG], &cases);
+}
+
+/// Passes a TCP or Unix connection on to `address`.
+fn relay(incoming: impl Into<OwnedFd>, address: SocketAddr) -> io::Result<()> {
+    // Reading, writing and shutting down are the same calls for both kinds of socket.
+    let (near, far) = (
+        TcpStream::from(incoming.into()),
+        TcpStream::connect(address)?,
+    );
+    let _ = (near.set_nodelay(true), far.set_nodelay(true));
+    for (mut from, mut to) in [(near.try_clone()?, far.try_clone()?), (far, near)] {
+        thread::spawn(move || {
+            let mut buffer = [0; 4096];
+            while let Ok(count @ 1..) = from.read(&mut buffer) {
+                to.write_all(&buffer[..count])?;
+            }
+            to.shutdown(Shutdown::Write)
+        });
+    }
+    Ok(())
+}
+
+/// Posts to the app of a key through a node's admin port. Returns the response's body.
+#[track_caller]
+fn deliver(proxies: &Proxies, entry: usize, key: &str) -> String {
+    let target = format!("/v1/keys/{key}/");
+    let response = http::call(proxies.node(entry).admin, ("POST", &target), &[], b"body");
+    response.expect("a response").text()
+}
+
+fn the_app_can_listen_on_a_unix_socket(mut proxies: Proxies) {
+    // A path in the build directory could be too long for a socket.
+    let path = env::temp_dir().join(format!("ringpost-test-{}.sock", process::id()));
+    let _ = fs::remove_file(&path);
+    let listener = UnixListener::bind(&path).expect("the directory is writable");
+    let app = proxies.apps[1].address;
+    thread::spawn(move || listener.incoming().try_for_each(|it| relay(it?, app)));
+    proxies.set_upstream(1, &format!("unix:{}", path.display()));
+    proxies.flag(1, "--health-path=/health");
+    let proxies = proxies.started();
+    let key = proxies.key_of(1);
+    let sockets = [0, 1].map(|entry| {
+        assert_eq!(proxies.request(entry, &key).response().body, "n2");
+        assert_eq!(deliver(&proxies, entry, &key), "n2");
+        let mut socket = proxies.websocket(entry, &key, 1);
+        assert_echoes(&mut socket);
+        socket
+    });
+    proxies.apps[1].state().is_failing = true;
+    wait_for_status(proxies.node(0), "/health returned 500");
+
+    let start = Instant::now();
+    fs::remove_file(&path).expect("the socket exists");
+    for mut socket in sockets {
+        assert_eq!(socket.read_close_frame().expect("no error"), Some(1012));
+        assert_took(start, 5);
+    }
+    proxies.node(1).wait_for_log("the app refuses connections");
+}
+
+fn many_requests_need_few_connections(mut proxies: Proxies) {
+    const REQUESTS: usize = 40;
+    /// One is enough, unless a request arrives before the previous one's connection is back in the
+    /// pool, or a busy machine lets that expire.
+    const CONNECTIONS_MAX: usize = 5;
+    let listener = TcpListener::bind((proxies.cluster.ip, 0)).expect("a free port");
+    let advertised = listener.local_addr().expect("it is bound");
+    let (peer, calls) = (proxies.node(1).peer, Arc::new(AtomicUsize::new(0)));
+    let counter = Arc::clone(&calls);
+    thread::spawn(move || {
+        for stream in listener.incoming().flatten() {
+            counter.fetch_add(1, Relaxed);
+            let _ = relay(stream, peer);
+        }
+    });
+    proxies.flag(1, &format!("--advertise-peer={advertised}"));
+    proxies.cluster = proxies.cluster.with_seeds(1);
+    proxies.cluster.nodes[0].seeds.clear();
+    let proxies = proxies.started();
+    let key = proxies.key_of(1);
+    let check = |what: String, request: &mut dyn FnMut() -> String| {
+        proxies.apps[1].state().requests.clear();
+        let calls_before = calls.load(Relaxed);
+        for _ in 0..REQUESTS {
+            assert_eq!(request(), "n2", "{what}");
+        }
+        let to_app: BTreeSet<_> = proxies.requests().iter().map(|it| it.connection).collect();
+        let counts = [to_app.len(), calls.load(Relaxed) - calls_before];
+        assert!(
+            counts.iter().all(|it| *it <= CONNECTIONS_MAX),
+            "{what}: {counts:?} to app and peer"
+        );
+    };
+    for entry in [0, 1] {
+        check(format!("GET at {entry}"), &mut || {
+            proxies.request(entry, &key).response().body
+        });
+        check(format!("/v1/keys at {entry}"), &mut || {
+            deliver(&proxies, entry, &key)
+        });
+        let (mut client, target) = (proxies.connect(entry), format!("/?room={key}"));
+        check(format!("POST at {entry}"), &mut || {
+            client.post(&target, "").body
+        });
+    }
+    assert!(calls.load(Relaxed) > 0, "n1 calls the advertised address");
+}
+
+fn an_unclean_exchange_is_the_last_on_its_connection(proxies: Proxies) {
+    /// What the client and the app do once the head of the response has arrived.
+    type Ending = fn(&mut Wire, &mut Wire);
+    const BODY: &str = "Content-Length: 4\r\n\r\nbody";
+    const PARTIAL: &str = "HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nok";
+    let nothing: Ending = |_, _| {};
+    let cases: [(&str, &str, &str, &str, Ending); 10] = [
+        (
+            "early",
+            "POST",
+            "Content-Length: 4\r\n\r\nbo",
+            OK,
+            |client, _| drop(client.0.get_mut().write_all(b"dy")),
+        ),
+        ("rejected", "POST", BODY, &OK.replace("200", "404"), nothing),
+        ("GET with a body", "GET", BODY, OK, nothing),
+        ("HEAD", "HEAD", "\r\n", OK.trim_end_matches("ok"), nothing),
+        (
+            "304 with a length",
+            "GET",
+            "\r\n",
+            "HTTP/1.1 304 Same\r\nContent-Length: 2\r\n\r\n",
+            nothing,
+        ),
+        ("NTLM", "GET", "Authorization: NTLM a\r\n\r\n", OK, nothing),
+        ("surplus", "GET", "\r\n", &OK.repeat(2), nothing),
+        ("late surplus", "GET", "\r\n", OK, |_, app| app.send(OK)),
+        ("truncated", "GET", "\r\n", PARTIAL, |_, app| {
+            shut_down(app, Shutdown::Write)
+        }),
+        ("abandoned", "GET", "\r\n", PARTIAL, |client, _| {
+            shut_down(client, Shutdown::Both)
+        }),
+    ];
+    let proxies = proxies.started();
+    let key = proxies.key_of(1);
+    for entry in [0, 1] {
+        for (case, method, rest, response, ending) in cases {
+            println!("{case} at {entry}");
+            // Callers of the admin port count as one client, so only the exchange can prevent
+            // reuse.
+            let mut client = Wire::connect(proxies.node(entry).admin);
+            client.send(format!(
+                "{method} /v1/keys/{key}/manual HTTP/1.1\r\nHost: localhost\r\n{rest}"
+            ));
+            let (_, mut app) = proxies.apps[1].accept();
+            app.send(response);
+            assert_eq!(
+                client.head().expect("a response").status().to_string(),
+                response[9..12]
+            );
+            ending(&mut client, &mut app);
+            assert_eq!(deliver(&proxies, entry, &key), "n2", "{case}");
+            let mut unread = String::new();
+            let result = app.0.read_to_string(&mut unread);
+            assert!(
+                !result.is_err_and(|it| is_timeout(&it)),
+                "{case}: still open"
+            );
+            assert!("body".starts_with(&unread), "{case}: {unread}");
+        }
+        let fields = json!({"status": null, "method": "GET", "key": key, "target_node": "n2"});
+        assert_logged(proxies.node(entry), &fields, "the response broke off");
+    }
+}
+
+fn shut_down(wire: &Wire, how: Shutdown) {
+    wire.0.get_ref().shutdown(how).expect("it is connected");
+}
+
+fn a_connection_that_carried_a_body_serves_no_other_client(mut proxies: Proxies) {
+    proxies.cluster = proxies.cluster.with(&["--trusted-proxies=127.0.0.0/8"]);
+    let proxies = proxies.started();
+    let key = proxies.key_of(1);
+    let target = format!("/?room={key}");
+    let mut wires = [0, 0, 1, 1].map(|entry| proxies.connect(entry));
+    for _ in 0..2 {
+        for (number, wire) in wires.iter_mut().enumerate() {
+            // Two clients share each of a load balancer's connections.
+            for ip in ["203.0.113.1", "203.0.113.2"] {
+                let headers = format!("Client: {number} {ip}\r\nX-Forwarded-For: {ip}\r\n");
+                assert_eq!(wire.get(&target, &headers).body, "n2");
+                assert_eq!(wire.post(&target, &headers).body, "n2");
+            }
+            assert_eq!(deliver(&proxies, number % 2, &key), "n2");
+        }
+    }
+    let mut senders = BTreeMap::new();
+    for request in proxies.requests() {
+        let client = request.header("client");
+        let sender = senders.get(&request.connection);
+        assert!(
+            sender.is_none_or(|it| *it == client),
+            "after {sender:?}: {request:?}"
+        );
+        if !request.body.is_empty() {
+            senders.insert(request.connection, client);
+        }
+    }
+}
+
+fn either_side_may_close_an_idle_connection_and_no_request_is_repeated(proxies: Proxies) {
+    let proxies = proxies.started();
+    let key = proxies.key_of(1);
+    let (target, crash) = (format!("/?room={key}"), format!("/crash?room={key}"));
+    for entry in [0, 1] {
+        let (mut client, mut app) = proxies.manual((entry, &key, 1), "GET", "");
+        let start = Instant::now();
+        app.send(OK);
+        assert_eq!(client.response().body, "ok");
+        app.expect_end();
+        // gunicorn would close it after 2 s.
+        let idle = start.elapsed();
+        assert!((SECOND..scaled(2 * SECOND)).contains(&idle), "{idle:?}");
+
+        for _ in 0..10 {
+            let (mut client, mut app) = proxies.manual((entry, &key, 1), "GET", "");
+            app.send(OK);
+            assert_eq!(client.response().body, "ok");
+            shut_down(&app, Shutdown::Both);
+            assert_eq!(proxies.connect(entry).post(&target, "").body, "n2");
+        }
+    }
+
+    // Many clients repeat a request that fails on a reused connection, at least if it is a GET.
+    for entry in [0, 1] {
+        for send in [Wire::get, Wire::post] {
+            wait_until(
+                scaled(TIMEOUT),
+                "a request fails on a reused connection",
+                || {
+                    proxies.apps[1].state().requests.clear();
+                    let mut client = proxies.connect(entry);
+                    let statuses = [&target, &crash].map(|it| send(&mut client, it, "").status());
+                    let seen = proxies.requests();
+                    assert_eq!((statuses, seen.len()), ([200, 502], 2));
+                    seen[0].connection == seen[1].connection
+                },
+            );
+        }
+    }
+}
+
+fn a_full_node_rejects_streams_at_once_and_still_delivers(mut proxies: Proxies) {
+    const FILES: usize = 160;
+    let limited = format!(r#"ulimit -n {FILES}; exec "$0" "$@""#);
+    proxies.cluster.nodes[1].runner = ["sh", "-c", &limited].map(str::to_owned).into();
+    let proxies = proxies.started();
+    let key = proxies.key_of(1);
+    let target = format!("/?room={key}");
+    let address = proxies.node(1).listen.to_string();
+    let streams = (0..FILES).map_while(|_| RawWs::connect(&address, &target).ok());
+    let mut sockets: Vec<_> = streams.collect();
+    // Each takes two descriptors, and a quarter of them is kept for requests.
+    let count = sockets.len();
+    assert!((FILES / 4..=FILES * 3 / 8).contains(&count), "{count}");
+    // These keep the node full, even if another connection closes.
+    let idle = [(); 4].map(|()| {
+        let mut client = proxies.connect(1);
+        assert_eq!(client.get(&target, "").body, "n2");
+        client
+    });
+    for entry in [0, 1] {
+        let start = Instant::now();
+        assert_eq!(proxies.connect(entry).get(&target, UPGRADE).status(), 503);
+        let mut events = proxies.connect(entry);
+        events.request(&format!("GET {target}"), EVENTS);
+        events.expect_empty_event_stream();
+        assert!(start.elapsed() < scaled(2 * SECOND), "they waited for room");
+        let fields = json!({"status": 503, "key": key, "target_node": "n2"});
+        assert_logged(proxies.node(entry), &fields, "ulimit -n");
+
+        assert_eq!(deliver(&proxies, entry, &key), "n2");
+        assert_eq!(proxies.request(entry, &key).response().body, "n2");
+    }
+    let files = r#"ringpost_proxy_utilization{resource="files"}"#;
+    assert!(proxies.node(1).metric_f64(files) >= 1.0);
+    proxies.wait_ring(&[0, 1]);
+    sockets.iter_mut().for_each(assert_echoes);
+    drop((idle, sockets));
+    wait_until(scaled(TIMEOUT), "there is room for a WebSocket", || {
+        proxies.connect(0).get(&target, UPGRADE).status() == 101
+    });
+}
