@@ -6,10 +6,13 @@ use serde_json::Value;
 
 use super::request::text;
 
-/// Returns a line for everything that is wrong. A healthy cluster has none.
+/// Returns a line for everything that is wrong. A healthy cluster has none, nor has one of `serve`.
 pub fn findings(cluster: &Value) -> Vec<String> {
     let me = text(&cluster["node"]);
     let mut lines = Vec::new();
+    if cluster["mode"] != "proxy" {
+        return lines;
+    }
     for member in cluster["members"].as_array().into_iter().flatten() {
         let id = text(&member["id"]);
         let field = |name: &str| member[name].as_str();

@@ -264,11 +264,7 @@ fn render(cluster: &Value, address: &str) -> String {
     let caveat = "note      a two-node cluster accepts no writes while either node is down";
     let lines = id
         .into_iter()
-        .chain(
-            is_proxy
-                .then(|| proxy_status::findings(cluster))
-                .unwrap_or_default(),
-        )
+        .chain(proxy_status::findings(cluster))
         .chain(incidents(cluster))
         .chain(availability(cluster))
         .chain(advice(cluster, address))

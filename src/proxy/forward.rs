@@ -360,7 +360,11 @@ impl Forwarder {
 
     fn broken(&self, lease: &Lease, error: &hyper::Error) -> Error {
         // Clients abandon uploads all the time, which must not look like a failing app.
-        if error.is_user() && error.source().is_some_and(|it| it.is::<hyper::Error>()) {
+        let source = error.source().filter(|_| error.is_user());
+        if source
+            .and_then(|it| it.downcast_ref::<hyper::Error>())
+            .is_some()
+        {
             return Error::BadBody;
         }
         let other_end = if lease.peer.is_some() {

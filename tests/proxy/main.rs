@@ -12,6 +12,7 @@ mod handoff;
 mod joining;
 mod lifecycle;
 mod operations;
+mod ports;
 mod proxies;
 mod reuse;
 mod rooms;

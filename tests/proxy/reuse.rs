@@ -39,7 +39,7 @@ fn connections_are_reused_only_when_that_is_safe_and_never_run_out() {
 }
 
 /// Passes a TCP or Unix connection on to `address`.
-fn relay(incoming: impl Into<OwnedFd>, address: SocketAddr) -> io::Result<()> {
+pub fn relay(incoming: impl Into<OwnedFd>, address: SocketAddr) -> io::Result<()> {
     // Reading, writing and shutting down are the same calls for both kinds of socket.
     let (near, far) = (
         TcpStream::from(incoming.into()),
@@ -60,7 +60,7 @@ fn relay(incoming: impl Into<OwnedFd>, address: SocketAddr) -> io::Result<()> {
 
 /// Posts to the app of a key through a node's admin port. Returns the response's body.
 #[track_caller]
-fn deliver(proxies: &Proxies, entry: usize, key: &str) -> String {
+pub fn deliver(proxies: &Proxies, entry: usize, key: &str) -> String {
     let target = format!("/v1/keys/{key}/");
     let response = http::call(proxies.node(entry).admin, ("POST", &target), &[], b"body");
     response.expect("a response").text()
@@ -172,10 +172,10 @@ fn an_unclean_exchange_is_the_last_on_its_connection(proxies: Proxies) {
         ("surplus", "GET", "\r\n", &OK.repeat(2), nothing),
         ("late surplus", "GET", "\r\n", OK, |_, app| app.send(OK)),
         ("truncated", "GET", "\r\n", PARTIAL, |_, app| {
-            shut_down(app, Shutdown::Write)
+            shut_down(app, Shutdown::Write);
         }),
         ("abandoned", "GET", "\r\n", PARTIAL, |client, _| {
-            shut_down(client, Shutdown::Both)
+            shut_down(client, Shutdown::Both);
         }),
     ];
     let proxies = proxies.started();

@@ -103,7 +103,9 @@ class HAProxy(Direct):
     def route(self, apps):
         for app in apps:
             if app not in self.known:
-                self._call(f"add server proxy/{app.host} {app} {proxies.HAPROXY_SERVER_FLAGS}")
+                # The ID places a server on the hash ring.
+                flags = f"id {len(self.known) + 1} {proxies.HAPROXY_SERVER_FLAGS}"
+                self._call(f"add server proxy/{app.host} {app} {flags}")
                 self._call(f"enable health proxy/{app.host}")
                 self.known.add(app)
         # One call, so that no key is placed while only some of the new apps are ready.

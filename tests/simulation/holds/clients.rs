@@ -261,7 +261,7 @@ pub fn on_view(world: &mut World, pid: Pid, is_new_ring: bool) {
         let searching = world.clients.searches.get_mut(&id).expect("listed");
         match &searching.offered_to {
             Some(it) if is_gone(&view, it) => {
-                on_verdict(world, id, Err(Refusal::NotNow(String::new())))
+                on_verdict(world, id, Err(Refusal::NotNow(String::new())));
             }
             None if is_new_ring => {
                 searching.search.on_ring_change();
