@@ -261,7 +261,9 @@ fn log_app_state(config: &ProxyConfig, state: AppState, reason: Option<&str>) {
     match state {
         AppState::Passing => info!(%node, %app, "the app is healthy"),
         AppState::Failing => warn!(%node, %app, reason, "the app failed a check"),
-        AppState::Down => warn!(%node, %app, reason, "the app is down: this node gets no new keys"),
+        AppState::Down => {
+            warn!(%node, %app, reason, "the app is down: new keys go to healthy apps, if there are any")
+        }
     }
 }
 

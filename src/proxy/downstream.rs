@@ -17,8 +17,8 @@ use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, OptionFuture};
 use http_body_util::BodyExt as _;
 use hyper::Request;
-use hyper::body::Incoming;
-use hyper::header::UPGRADE;
+use hyper::body::{Body as _, Incoming};
+use hyper::header::{CONNECTION, UPGRADE};
 use hyper::http::request::Parts;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -31,7 +31,7 @@ use tokio_util::sync::CancellationToken;
 use crate::error::Error;
 use crate::error_log::Summary;
 use crate::forward::{Forwarder, Reply};
-use crate::rules::headers::{KEY, encode_key, wants_event_stream};
+use crate::rules::headers::{CLOSE, KEY, encode_key, wants_event_stream};
 use crate::rules::reuse::{Origin, Usage};
 use crate::rules::target::{Key, is_stopping};
 use crate::socket::{BUFFER_BYTES, Lent, Socket};
@@ -128,6 +128,7 @@ pub async fn serve(
             wants_event_stream(request.method(), request.headers()),
             request.version(),
         );
+        let has_body = !request.body().is_end_stream();
         let mut exchange = Exchange {
             summary: summarize(Some((request.method().clone(), request.uri().clone()))),
             reset: &reset,
@@ -137,7 +138,12 @@ pub async fn serve(
             let result = handler.handle(request, &mut exchange).await;
             let mut reply = result.unwrap_or_else(|error| {
                 node.errors.record(&exchange.summary, &error);
-                error.to_response(wants_events).into()
+                let mut response = error.to_response(wants_events);
+                // hyper would close the connection over an unread body without saying so.
+                response
+                    .headers_mut()
+                    .extend(has_body.then_some((CONNECTION, CLOSE)));
+                response.into()
             });
             if reply.upgrade.is_some() {
                 // Otherwise, hyper can replace `Connection: Upgrade` for an HTTP/1.0 client.

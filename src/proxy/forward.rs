@@ -13,7 +13,7 @@ use std::time::Duration;
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use http_body_util::{BodyExt as _, BodyStream, StreamBody};
 use hyper::body::{Body as _, Incoming};
-use hyper::header::{CONNECTION, HeaderValue, UPGRADE};
+use hyper::header::{CONNECTION, UPGRADE};
 use hyper::{Request, Response, StatusCode};
 use ringpost_base::id::NodeId;
 use ringpost_base::metrics::gauges::Gauges;
@@ -35,7 +35,7 @@ use crate::error_log::{ErrorLog, Summary};
 use crate::holder::Hold;
 use crate::lease::Lease;
 use crate::peers::{Call, Offer, Peers};
-use crate::rules::headers::{has_event_stream, prepare_response, wants_event_stream};
+use crate::rules::headers::{CLOSE, has_event_stream, prepare_response, wants_event_stream};
 use crate::rules::reuse::{Reuse, Usage, has_body};
 use crate::rules::search::Search;
 use crate::rules::target::{Key, Refusal, Target, any_members, is_gone, is_in_ring, is_stopping};
@@ -281,8 +281,7 @@ impl Forwarder {
             counts.requests.inc();
             if reuse == Reuse::Nobody {
                 // Otherwise, the app might find a second request in a body that it ignores.
-                let close = HeaderValue::from_static("close");
-                request.headers_mut().entry(CONNECTION).or_insert(close);
+                request.headers_mut().entry(CONNECTION).or_insert(CLOSE);
             }
         }
         lease.hold.iter().for_each(Hold::mark_used);
@@ -313,6 +312,10 @@ impl Forwarder {
             .map_err(|reason| Error::Failed(reason, self.cause(lease, reason)))?;
         Ok(match upgraded {
             None => {
+                if is_early {
+                    // The rest of the request may never be read, and hyper would close silently.
+                    head.headers.insert(CONNECTION, CLOSE);
+                }
                 let is_event_stream = wants_events && has_event_stream(&head);
                 let body = self.stream(route, reuse, body, is_event_stream, summary, reset);
                 Response::from_parts(head, body).into()

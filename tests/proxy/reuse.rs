@@ -150,7 +150,7 @@ fn an_unclean_exchange_is_the_last_on_its_connection(proxies: Proxies) {
     const BODY: &str = "Content-Length: 4\r\n\r\nbody";
     const PARTIAL: &str = "HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nok";
     let nothing: Ending = |_, _| {};
-    let cases: [(&str, &str, &str, &str, Ending); 10] = [
+    let cases: [(&str, &str, &str, &str, Ending); 11] = [
         (
             "early",
             "POST",
@@ -159,6 +159,7 @@ fn an_unclean_exchange_is_the_last_on_its_connection(proxies: Proxies) {
             |client, _| drop(client.0.get_mut().write_all(b"dy")),
         ),
         ("rejected", "POST", BODY, &OK.replace("200", "404"), nothing),
+        ("failed", "GET", "\r\n", &OK.replace("200", "500"), nothing),
         ("GET with a body", "GET", BODY, OK, nothing),
         ("HEAD", "HEAD", "\r\n", OK.trim_end_matches("ok"), nothing),
         (
@@ -191,10 +192,9 @@ fn an_unclean_exchange_is_the_last_on_its_connection(proxies: Proxies) {
             ));
             let (_, mut app) = proxies.apps[1].accept();
             app.send(response);
-            assert_eq!(
-                client.head().expect("a response").status().to_string(),
-                response[9..12]
-            );
+            let head = client.head().expect("a response");
+            assert_eq!(head.status().to_string(), response[9..12]);
+            assert_eq!(head.header("connection") == "close", case == "early");
             ending(&mut client, &mut app);
             assert_eq!(deliver(&proxies, entry, &key), "n2", "{case}");
             let mut unread = String::new();

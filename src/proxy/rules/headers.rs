@@ -26,6 +26,7 @@ const KEY_ESCAPES: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'~');
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
+pub const CLOSE: HeaderValue = HeaderValue::from_static("close");
 /// The media type of server-sent events.
 pub const EVENT_STREAM: &str = "text/event-stream";
 

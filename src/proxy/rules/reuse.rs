@@ -71,7 +71,9 @@ impl Reuse {
         // An app that rejects a request rarely reads its body first.
         let is_rejection = self == Self::SameOrigin && !status.is_success();
         let forbids_body = [StatusCode::NO_CONTENT, StatusCode::NOT_MODIFIED].contains(&status);
-        if is_early || is_rejection || forbids_body && has_body(headers) {
+        // After an exception, some servers respond and then hang up without saying so.
+        let has_failed = status.is_server_error();
+        if is_early || is_rejection || has_failed || forbids_body && has_body(headers) {
             Self::Nobody
         } else {
             self
@@ -135,6 +137,7 @@ mod tests {
         assert_eq!(after(Reuse::SameOrigin, 204, &[], false), Reuse::SameOrigin);
         assert_eq!(after(Reuse::SameOrigin, 200, &[], true), Reuse::Nobody);
         assert_eq!(after(Reuse::SameOrigin, 401, &[], false), Reuse::Nobody);
+        assert_eq!(after(Reuse::Anyone, 500, &[], false), Reuse::Nobody);
         let with_body = ["content-length: 2"];
         assert_eq!(after(Reuse::Anyone, 304, &with_body, false), Reuse::Nobody);
     }
