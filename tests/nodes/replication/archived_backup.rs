@@ -226,12 +226,14 @@ fn fill(node: &Node) {
     open_ticket(node, "ticket");
     let reader = json!({"rights": "r", "data": {"role": "auditor"}});
     call(node, "PUT", "rooms/ticket/members/cy", &reader);
-    call(node, "PUT", "rooms/empty/members/ann", &Value::Null);
 
     // It spans several parts, and Bob's read position is before the messages that a load returns.
     add_members(node, "long", &["ann".into(), "bob".into()]);
     let long = (0..600).map(|n| message("bot", "long", &format!("m{n}"), &"x".repeat(300)));
     send(node, &long.collect::<Vec<_>>());
+    // Rooms that were last active in the same millisecond are listed in no particular order, so
+    // this one is created between two slow steps.
+    call(node, "PUT", "rooms/empty/members/ann", &Value::Null);
     mark_read(node, "long", "bob", "m299");
     say(node, "long", "bob", &["own"]);
 
