@@ -262,7 +262,7 @@ fn log_app_state(config: &ProxyConfig, state: AppState, reason: Option<&str>) {
         AppState::Passing => info!(%node, %app, "the app is healthy"),
         AppState::Failing => warn!(%node, %app, reason, "the app failed a check"),
         AppState::Down => {
-            warn!(%node, %app, reason, "the app is down: new keys go to healthy apps, if there are any")
+            warn!(%node, %app, reason, "the app is down: new keys go to healthy apps, if there are any");
         }
     }
 }

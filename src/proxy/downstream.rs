@@ -105,6 +105,21 @@ pub struct Policy {
     pub closes_on_stop: bool,
 }
 
+impl Policy {
+    fn builder(&self) -> http1::Builder {
+        let mut builder = http1::Builder::new();
+        builder
+            .timer(TokioTimer::new())
+            .header_read_timeout(self.deadline.map(|_| KEEP_ALIVE))
+            .max_header_size(self.header_bytes_max)
+            .max_buf_size(self.header_bytes_max.max(BUFFER_BYTES))
+            .max_headers(self.headers_max)
+            .preserve_header_case(true)
+            .title_case_headers(true);
+        builder
+    }
+}
+
 /// Serves requests until the connection closes, or hands it to a new task as a tunnel.
 pub async fn serve(
     node: &Arc<Forwarder>,
@@ -153,15 +168,8 @@ pub async fn serve(
             Ok::<_, Infallible>(reply.response)
         })
     });
-    let mut connection = http1::Builder::new()
-        .timer(TokioTimer::new())
-        .header_read_timeout(policy.deadline.map(|_| KEEP_ALIVE))
-        .max_header_size(policy.header_bytes_max)
-        .max_buf_size(policy.header_bytes_max.max(BUFFER_BYTES))
-        .max_headers(policy.headers_max)
-        .preserve_header_case(true)
-        .title_case_headers(true)
-        .serve_connection(TokioIo::new(Lent(&socket)), service);
+    let io = TokioIo::new(Lent(&socket));
+    let mut connection = policy.builder().serve_connection(io, service);
 
     let mut stopping = pin!(node.cluster.until(is_stopping).fuse());
     let mut first_deadline = pin!(OptionFuture::from(policy.deadline.map(sleep_until)).fuse());
