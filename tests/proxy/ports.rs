@@ -4,9 +4,11 @@ use std::os::unix::net::UnixListener;
 use std::process::Command;
 use std::{env, fs, process, thread};
 
+use ringpost_testkit::cluster::free_addresses;
 use ringpost_testkit::raw_ws::RawWs;
 use ringpost_testkit::skipped;
 
+use crate::app::App;
 use crate::proxies::{Proxies, assert_echoes};
 use crate::reuse::{deliver, relay};
 
@@ -26,8 +28,11 @@ fn local_ports_limit_the_websockets_of_a_tcp_app_but_not_of_a_unix_one() {
     let mut proxies = Proxies::reserve(2, &[]);
     let path = env::temp_dir().join(format!("ringpost-ports-{}", process::id()));
     let listener = UnixListener::bind(&path).expect("the directory is writable");
-    // The relay must not run out of ports either, so it alternates between both apps.
-    let apps = [0, 1].map(|index| proxies.apps[index].address);
+    // Ports are counted per destination. The relay alternates between two apps so as not to run
+    // out, and leaves the first node's app alone.
+    let address = free_addresses(proxies.cluster.ip)[0];
+    let spare = App::started("spare", address, proxies.rooms.clone());
+    let apps = [proxies.apps[1].address, spare.address];
     let relays = move || {
         let mut all = listener.incoming().zip(apps.into_iter().cycle());
         all.try_for_each(|(incoming, app)| relay(incoming?, app))
