@@ -4,7 +4,7 @@
 //! only sees paths, so it misses calls to methods that another file defines.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// The top-level modules of each crate, highest layer first. A module may import only from later
@@ -107,7 +107,7 @@ const ACYCLIC: &[&str] = &[
     "replication",
 ];
 
-/// A module path that starts with its folder in `src/`.
+/// A module path that starts with its crate's folder.
 type Module = Vec<String>;
 
 /// Maps each module to the modules of the same crate that it imports.
@@ -151,7 +151,7 @@ fn files_do_not_import_each_other_in_cycles() {
 /// Cargo rejects a regular dependency as a cycle, but it would accept a dev-dependency.
 #[test]
 fn replication_does_not_depend_on_chat() {
-    let manifest = include_str!("../src/replication/Cargo.toml");
+    let manifest = include_str!("../src/serve/replication/Cargo.toml");
     assert!(!manifest.contains("ringpost-chat"));
 }
 
@@ -214,7 +214,8 @@ fn the_router_has_one_impl() {
 #[test]
 fn paths_in_the_maintainer_docs_exist() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let exists = |path: &str| root.join(path).exists() || root.join("src").join(path).exists();
+    let parents = ["", "src", "src/serve"].map(|parent| root.join(parent));
+    let exists = |path: &str| parents.iter().any(|parent| parent.join(path).exists());
     let mut missing = Vec::new();
     for document in ["ARCHITECTURE.md", "CONTRIBUTING.md"] {
         let text = std::fs::read_to_string(root.join(document)).unwrap();
@@ -257,8 +258,7 @@ fn cycles(imports: &Imports, parent: &Module) -> Vec<String> {
 fn sources() -> BTreeMap<Module, String> {
     let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let mut sources = BTreeMap::new();
-    for entry in std::fs::read_dir(&src).expect("src/ exists") {
-        let folder = entry.expect("src/ is readable").path();
+    for folder in folders(&src).chain(folders(&src.join("serve"))) {
         let name = folder
             .file_name()
             .unwrap_or_default()
@@ -266,10 +266,17 @@ fn sources() -> BTreeMap<Module, String> {
             .into_owned();
         let roots = ["lib.rs", "mod.rs"].map(|file| folder.join(file));
         if let Some(root) = roots.iter().find(|file| file.exists()) {
-            read(&src, root, vec![name], &mut sources);
+            let parent = folder.parent().expect("it is in src/");
+            read(parent, root, vec![name], &mut sources);
         }
     }
     sources
+}
+
+fn folders(parent: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    let entries = std::fs::read_dir(parent).expect("the folder exists");
+    let paths = entries.map(|entry| entry.expect("the folder is readable").path());
+    paths.filter(|path| path.is_dir())
 }
 
 fn imports() -> Imports {

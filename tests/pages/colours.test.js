@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { it } from "node:test";
 
-import * as dashboard from "../../src/admin/page/dom.js";
+import * as dashboard from "../../src/serve/admin/page/dom.js";
 import * as demo from "../../src/cli/demo/page/dom.js";
 
 /**

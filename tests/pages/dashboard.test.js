@@ -13,8 +13,8 @@ import { Browser } from "../../clients/js/test/support/chromium.js";
 import { Cluster } from "../../clients/js/test/support/cluster.js";
 import { WebSocket, withoutBrowser } from "../../clients/js/test/support/platform.js";
 import { until } from "../../clients/js/test/support/wait.js";
-import { collectAlerts } from "../../src/admin/page/attention.js";
-import { Stats } from "../../src/admin/page/stats.js";
+import { collectAlerts } from "../../src/serve/admin/page/attention.js";
+import { Stats } from "../../src/serve/admin/page/stats.js";
 import { artefact } from "./support/demo.js";
 import { FakeNode, NOW, report } from "./support/fake_node.js";
 

@@ -191,9 +191,9 @@ fn every_documented_metric_and_table_exists() {
     let known = metrics
         + &proxy.finish()
         + &include_str!("../../../Cargo.toml").replace('-', "_")
-        + include_str!("../../../src/archive/postgres/schema.rs")
-        + include_str!("../../../src/archive/postgres/migrations/1_outbox.sql")
-        + include_str!("../../../src/archive/postgres/migrations/2_archive.sql");
+        + include_str!("../../../src/serve/archive/postgres/schema.rs")
+        + include_str!("../../../src/serve/archive/postgres/migrations/1_outbox.sql")
+        + include_str!("../../../src/serve/archive/postgres/migrations/2_archive.sql");
     let names: BTreeSet<&str> = known
         .split(|c: char| !c.is_ascii_alphanumeric() && c != '_')
         .collect();

@@ -3,7 +3,7 @@
 import { readFile } from "node:fs/promises";
 import { createServer } from "node:http";
 
-const PAGE = new URL("../../../src/admin/page/", import.meta.url);
+const PAGE = new URL("../../../src/serve/admin/page/", import.meta.url);
 const POLICY = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'";
 const CONTENT_TYPES = { html: "text/html", css: "text/css", js: "text/javascript", svg: "image/svg+xml" };
 

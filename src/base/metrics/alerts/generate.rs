@@ -138,7 +138,7 @@ fn prometheus_rules_are_up_to_date() {
 
 #[test]
 fn dashboard_rules_are_up_to_date() {
-    const PATH: &str = "src/admin/page/attention.js";
+    const PATH: &str = "src/serve/admin/page/attention.js";
     const BEGIN: &str = "// Generated from src/base/metrics/alerts/rules.rs by `just generate`.\n";
     const END: &str = "// End of the generated part.\n";
     let script = fs::read_to_string(repository_path(PATH)).unwrap();

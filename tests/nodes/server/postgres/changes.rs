@@ -251,7 +251,7 @@ fn migration_backs_off_from_a_lock_and_retries() {
     let mut sql = database.session();
     let mut other = database.session();
     sql.run(include_str!(
-        "../../../../src/archive/postgres/migrations/1_outbox.sql"
+        "../../../../src/serve/archive/postgres/migrations/1_outbox.sql"
     ));
     sql.run("CREATE TABLE ringpost_migrations (version integer PRIMARY KEY); INSERT INTO ringpost_migrations VALUES (1)");
     // The next migration creates this table, so it has to wait for the outcome.

@@ -17,7 +17,7 @@
 //!
 //! To add a protocol, implement [`Endpoint`](endpoint::Endpoint) and
 //! [`ClientProtocol`](ringpost_protocol::client::ClientProtocol), and register it in `ENDPOINTS` in
-//! `src/server/node/parts.rs`.
+//! `src/serve/server/node/parts.rs`.
 
 #![allow(
     missing_docs,

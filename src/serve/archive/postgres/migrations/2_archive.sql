@@ -1,4 +1,4 @@
--- The archive. src/archive/{store,batch}.rs specify its behavior, and
+-- The archive. src/serve/archive/{store,batch}.rs specify its behavior, and
 -- docs/reference/postgres.md describes the columns that operators may rely on.
 --
 -- There are no triggers or foreign keys, because they would stay behind when an operator replaces
