@@ -51,7 +51,7 @@ doc:
 # Regenerates docs/api/openapi.json, the client types, the alert rules and the reference pages.
 generate:
     RINGPOST_TEST_WRITE=1 cargo test --locked --lib metrics::alerts::generate
-    RINGPOST_TEST_WRITE=1 cargo test --locked --test nodes -- reference:: protocol::api::openapi::the_checked_in
+    RINGPOST_TEST_WRITE=1 cargo test --locked --test serve_nodes -- reference:: protocol::api::openapi::the_checked_in
     clients/js/scripts/generate
     clients/python/check --write
 

@@ -1,5 +1,5 @@
 //! An echo server for the WebSocket conformance suites: `check` in this directory, and
-//! `tests/nodes/protocol/ws_conformance`.
+//! `tests/serve/serve_nodes/protocol/ws_conformance`.
 //!
 //! It uses a node's handshake, socket, frame and compression code, without the sessions on top. It
 //! accepts any path.

@@ -2,7 +2,7 @@
 //!
 //! A workload reports each event to the [`Ledger`], which collects [`Violations`] of Ringpost's
 //! delivery guarantees. The ledger performs no I/O and reads no clock. Its tests are in
-//! `tests/nodes/kit.rs`.
+//! `tests/serve/serve_nodes/kit.rs`.
 //!
 //! Every ledger checks that:
 //!

@@ -1,5 +1,5 @@
-//! Runs the scripts in `tests/nodes/client/python_clients`, which connect with generic Python
-//! client libraries.
+//! Runs the scripts in `tests/client/long/clients/python_clients`, which connect with generic
+//! Python client libraries.
 //!
 //! Set `RINGPOST_PYTHON` to an interpreter that has those libraries. The default is `python3`.
 
@@ -20,7 +20,7 @@ impl Script {
     /// Returns the script for a Python module. Skips the test if the module is not installed.
     pub fn with(module: &str) -> Option<Self> {
         let python = python_with(module)?;
-        let path = format!("tests/nodes/client/python_clients/with_{module}.py");
+        let path = format!("tests/client/long/clients/python_clients/with_{module}.py");
         let path = crate::repository_root().join(path);
         Some(Self { python, path })
     }

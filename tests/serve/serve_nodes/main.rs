@@ -1,0 +1,37 @@
+//! Tests against real `ringpost serve` processes that run as part of `cargo test`. The slow ones
+//! are in `../long/end_to_end/`.
+//!
+//! The folders mirror `src/`. They share one test binary because that builds faster than one each.
+//! To run a single area: `cargo test --test serve_nodes protocol::api::`.
+
+mod chat {
+    pub mod costs;
+    pub mod passivation;
+}
+mod cli {
+    pub mod dev;
+}
+mod cluster {
+    pub mod map;
+}
+mod features;
+mod kit;
+mod messaging {
+    pub mod messages;
+}
+mod protocol {
+    pub mod api;
+    pub mod compression;
+    pub mod handshake;
+    pub mod ws_conformance;
+}
+mod server {
+    pub mod dashboard;
+    pub mod inspection;
+    pub mod room_catalog;
+}
+mod reference {
+    mod configuration;
+    mod metrics;
+    mod wrap;
+}
