@@ -232,6 +232,30 @@ fn paths_in_the_maintainer_docs_exist() {
     assert!(missing.is_empty(), "{missing:#?}");
 }
 
+/// A test's path must tell the name of its program, and whether `cargo test` runs it.
+#[test]
+fn test_programs_are_named_after_their_folders_and_long_ones_are_in_long() {
+    let manifest = include_str!("../Cargo.toml");
+    for rest in manifest.split("[[test]]\n").skip(1) {
+        let entry = rest.split_once("\n\n").map_or(rest, |(entry, _)| entry);
+        let value = |key: &str| {
+            let line = entry.lines().find(|line| line.starts_with(key));
+            let value = line.and_then(|line| line.split('"').nth(1));
+            value.unwrap_or_else(|| panic!("a test program has no {key}: {entry}"))
+        };
+        let (name, path) = (value("name"), value("path"));
+        assert!(
+            Path::new(path).ends_with(Path::new(name).join("main.rs")),
+            "{name} must have the name of its folder: {path}"
+        );
+        assert_eq!(
+            path.contains("/long/"),
+            entry.contains("test = false"),
+            "{name} must have `test = false` if and only if it is in a `long/` folder"
+        );
+    }
+}
+
 /// Returns the imports under `parent` that are part of a cycle.
 fn cycles(imports: &Imports, parent: &Module) -> Vec<String> {
     let is_inside = |module: &&Module| module.starts_with(parent);
