@@ -1,5 +1,5 @@
-# Pushes and pull requests get the quick run. The full suite runs nightly, on demand, and before a
-# release.
+# Pushes and pull requests get the quick run and, in parallel, the long node tests. The full suite
+# runs nightly, on demand, and before a release.
 name: CI
 
 on:
@@ -92,6 +92,35 @@ jobs:
             target/tmp/soak
           if-no-files-found: ignore
           retention-days: 7
+
+  # The node tests that the quick run leaves out. The full suite already includes them.
+  nodes:
+    if: ${{ !inputs.all && github.event_name != 'schedule' && github.event_name != 'workflow_dispatch' }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    # Keep the container and the setup steps the same as in `linux`, which explains them.
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged --init --shm-size 2g
+      volumes:
+        - /usr/local/lib/android:/unused/android
+        - /usr/share/dotnet:/unused/dotnet
+    steps:
+      - name: Free disk space
+        run: find /unused -mindepth 2 -delete && df -h .
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 22
+          package-manager-cache: false
+      - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
+        with:
+          init-shell: none
+      - name: Let root use the runner's checkout
+        run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: .ci/run tools long
 
   # The tests require Linux. This job catches macOS build and packaging failures before a release.
   macos:
