@@ -41,10 +41,7 @@ fn between_nodes() -> Builder {
 }
 
 fn compile_gossip() -> Result<(), Box<dyn Error>> {
-    between_nodes()
-        // `Empty` is all that gossip needs from the package that it imports.
-        .extern_path(".ringpost.store.v1.Empty", "()")
-        .compile_fds(protox::compile([GOSSIP], ["proto"])?)?;
+    between_nodes().compile_fds(protox::compile([GOSSIP], ["proto"])?)?;
     Ok(())
 }
 

@@ -9,6 +9,7 @@ use criterion::{Criterion, criterion_group, criterion_main};
 use ringpost::id::{Generation, NodeId, StreamKey, UserId};
 use ringpost_cluster::ring::view::{Member, MemberState, Standing, View};
 use ringpost_cluster::ring::{Partitions, Seed};
+use ringpost_map::advertised::Storage;
 use ringpost_protocol::client::{Outgoing, RequestLimits, Shared, TransientMessages, json};
 use ringpost_protocol::link::{Contents, Envelope, Request};
 use ringpost_protocol::websocket::frame::{Decoder, FrameLimits};
@@ -30,14 +31,12 @@ fn view() -> View {
         url: Arc::from("ws://127.0.0.1:7001"),
         weight: 1,
         zone: None,
-        replicas: 2,
+        metadata: Storage::in_memory(2).into(),
         draining: false,
         leaving: false,
         restarts: false,
         unstable: None,
-        app: None,
         standing: Standing::FULL,
-        disk: None,
         state: MemberState::Alive,
     });
     let me = NodeId::new("node-0").expect("a valid ID");

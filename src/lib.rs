@@ -23,21 +23,42 @@
 //!
 //! # Features
 //!
+//! - `serve` enables `Node`, `Config` and the handler API for embedding a node.
+//! - `postgres` enables the PostgreSQL archive and outbox. It implies `serve`.
 //! - `client` enables the `client` module, which connects to a cluster as a user.
-//! - `server` enables `Node`, `Config` and the handler API for embedding a node.
-//! - `cli` (default) builds the `ringpost` binary. It implies `client` and `server`.
-//! - `postgres` (default) enables the PostgreSQL archive and outbox. It implies `server`.
+//! - `cli` builds the `ringpost` binary, with the commands of `serve` if that is enabled.
+//! - `proxy` adds `ringpost proxy` to the binary. It implies `cli`.
+//!
+//! All of them are enabled by default.
+
+/// Strongly typed identifiers for nodes, zones, users, rooms and sessions.
+pub mod id {
+    #[doc(inline)]
+    pub use ringpost_base::id::*;
+    #[cfg(any(feature = "serve", feature = "client"))]
+    #[doc(inline)]
+    pub use ringpost_common::id::*;
+}
+
+/// Error codes, close codes, and the reasons that a node stops.
+pub mod error {
+    #[doc(inline)]
+    pub use ringpost_base::error::*;
+    #[cfg(any(feature = "serve", feature = "client"))]
+    #[doc(inline)]
+    pub use ringpost_common::error::*;
+}
 
 #[doc(inline)]
-pub use ringpost_base::{error, error::RunError, id};
+pub use ringpost_base::error::RunError;
 #[cfg(feature = "client")]
 #[doc(inline)]
 pub use ringpost_client as client;
-#[cfg(feature = "server")]
+#[cfg(feature = "serve")]
 #[doc(inline)]
 pub use {
     async_trait::async_trait,
-    ringpost_base::config::{self, Config},
+    ringpost_common::config::{self, Config},
     ringpost_engine::handler::{
         self, Body, Handle, Handler, Incoming, Recipient, Rejection, SendKind, Session, Verdict,
     },
@@ -45,6 +66,6 @@ pub use {
 };
 
 /// Compiles the examples in the Rust library guide as doctests.
-#[cfg(all(doctest, feature = "client", feature = "server"))]
+#[cfg(all(doctest, feature = "client", feature = "serve"))]
 #[doc = include_str!("../docs/guides/rust-library.md")]
 struct LibraryGuide;

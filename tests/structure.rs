@@ -1,4 +1,4 @@
-//! Checks the layering inside each crate. Between crates, Cargo enforces it.
+//! Checks the boundary between the ring and its two modes, and the layering inside each crate.
 //!
 //! The check reads rustfmt-formatted source as text, skipping comments and `#[cfg(test)]` code. It
 //! only sees paths, so it misses calls to methods that another file defines.
@@ -63,19 +63,12 @@ const LAYERS: &[(&str, &[&str])] = &[
             "model",
         ],
     ),
-    ("cluster", &["map", "epoch membership", "ring"]),
     (
-        "base",
-        &[
-            "limits",
-            "config",
-            "metrics",
-            "error rpc",
-            "id",
-            "tls upgrade",
-            "util",
-        ],
+        "common",
+        &["metrics", "config error rpc upgrade", "id util"],
     ),
+    ("cluster", &["membership", "ring"]),
+    ("base", &["limits", "config error metrics tls", "id util"]),
 ];
 
 /// Modules whose files must not import each other in a cycle.
@@ -89,6 +82,7 @@ const ACYCLIC: &[&str] = &[
     "cli",
     "cluster::membership",
     "cluster::ring",
+    "common::config",
     "consensus",
     "engine::router",
     "engine::session",
@@ -155,46 +149,110 @@ fn replication_does_not_depend_on_chat() {
     assert!(!manifest.contains("ringpost-chat"));
 }
 
+/// Returns the lines of `cargo tree`, each with a package and its features.
+fn cargo_tree(arguments: &str) -> BTreeSet<String> {
+    let output = Command::new(env!("CARGO"))
+        .args(["tree", "--frozen", "--prefix=none", "--format={p} {f}"])
+        .args(arguments.split(' '))
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{output:?}");
+    let text = String::from_utf8(output.stdout).unwrap();
+    text.lines().map(|line| line.replace(" (*)", "")).collect()
+}
+
+/// Returns the names of our crates in the output of `cargo tree`, without their prefix.
+fn our_crates(arguments: &str) -> Vec<String> {
+    let tree = cargo_tree(arguments);
+    let ours = tree
+        .iter()
+        .filter_map(|line| line.strip_prefix("ringpost-"));
+    let names = ours.filter_map(|line| line.split(' ').next());
+    let names: BTreeSet<_> = names.map(str::to_owned).collect();
+    names.into_iter().collect()
+}
+
 #[test]
-fn net_and_the_proxy_know_nothing_of_chat() {
-    let ours = |manifest: &'static str| -> Vec<_> {
-        let lines = manifest.lines();
-        let ours = lines.filter_map(|line| line.strip_prefix("ringpost-"));
-        ours.filter_map(|line| line.split([' ', '.']).next())
-            .collect()
+fn the_ring_depends_on_neither_mode_even_in_its_tests() {
+    let ring = "--package=ringpost-base --package=ringpost-cluster --package=ringpost-net";
+    let crates = our_crates(&format!("{ring} --all-features --edges=normal,build,dev"));
+    assert_eq!(crates, ["base", "cluster", "net"]);
+}
+
+#[test]
+fn each_mode_builds_without_the_other() {
+    let build = |features| {
+        our_crates(&format!(
+            "--package=ringpost --no-default-features --features={features} --edges=normal,build"
+        ))
     };
     assert_eq!(
-        ours(include_str!("../src/net/Cargo.toml")),
-        ["base", "cluster"]
+        build("proxy"),
+        ["base", "client", "cluster", "net", "proxy"]
     );
-    assert_eq!(
-        ours(include_str!("../src/proxy/Cargo.toml")),
-        ["base", "cluster", "net"]
+    assert!(!build("serve,cli,postgres").contains(&"proxy".to_owned()));
+}
+
+/// Cargo cannot see a field, flag or condition that only makes sense for one mode.
+#[test]
+fn the_rings_code_does_not_mention_what_only_one_mode_has() {
+    const WORDS: [&str; 14] = [
+        "replicas",
+        "room",
+        "inbox",
+        "archive",
+        "disk",
+        "webhook",
+        "jwt",
+        "appstate",
+        "is_proxy",
+        "upstream",
+        "handoff",
+        "\"proxy\"",
+        "\"serve\"",
+        "ringpost.store",
+    ];
+    let mut code = sources();
+    code.retain(|module, _| matches!(&*module[0], "base" | "cluster" | "net"));
+    let schema = include_str!("../proto/ringpost/peer/v1/gossip.proto");
+    code.insert(
+        vec!["gossip.proto".to_owned()],
+        without_tests_and_comments(schema),
     );
+    let mut found = Vec::new();
+    for (module, code) in code {
+        let code = code.to_lowercase();
+        let words = WORDS.iter().filter(|word| code.contains(**word));
+        found.extend(words.map(|word| format!("{}: {word}", module.join("::"))));
+    }
+    assert!(found.is_empty(), "{found:#?}");
+    assert!(!schema.contains("import \"ringpost/"));
+}
+
+/// `tests/features` is a default member, so a build for production has to name its package.
+#[test]
+fn no_documented_release_build_has_test_features() {
+    let is_for_tests = |line: &String| line.contains("test-util") || line.contains("testing");
+    let release = cargo_tree("--package=ringpost --edges=normal,build");
+    assert!(!release.iter().any(is_for_tests), "{release:#?}");
+
+    let pattern = "cargo (build|run|zigbuild|rustc) .*--(release|profile[ =](release|dist))";
+    let mut grep = Command::new("git");
+    grep.args(["grep", "-E", pattern, "--", ":!tests/structure.rs"]);
+    let output = grep.current_dir(env!("CARGO_MANIFEST_DIR")).output();
+    // Outside a checkout, there is nothing to search.
+    let text = output.map(|output| output.stdout).unwrap_or_default();
+    let text = String::from_utf8_lossy(&text);
+    let is_restricted =
+        |line: &&str| line.contains("--package") || line.contains("--manifest-path");
+    let unrestricted: Vec<_> = text.lines().filter(|line| !is_restricted(line)).collect();
+    assert!(unrestricted.is_empty(), "{unrestricted:#?}");
 }
 
 /// A crate that has other features in the tests is compiled twice, and so is everything above it.
 #[test]
 fn the_tests_reuse_a_plain_build() {
-    let crates = |edges| {
-        let output = Command::new(env!("CARGO"))
-            .args([
-                "tree",
-                "--frozen",
-                "--prefix=none",
-                "--format={p} {f}",
-                "--edges",
-                edges,
-            ])
-            .output()
-            .unwrap();
-        assert!(output.status.success(), "{output:?}");
-        let text = String::from_utf8(output.stdout)
-            .unwrap()
-            .replace(" (*)", "");
-        text.lines().map(str::to_owned).collect::<BTreeSet<_>>()
-    };
-    let rebuilt = &crates("normal,build") - &crates("normal,build,dev");
+    let rebuilt = &cargo_tree("--edges=normal,build") - &cargo_tree("--edges=normal,build,dev");
     assert!(
         rebuilt.is_empty(),
         "enable the tests' features in tests/features for {rebuilt:#?}"

@@ -5,7 +5,7 @@
 # Each `runbook_url` explains how to respond. To test the rules, run
 # `promtool test rules alerts_test.yml`.
 #
-# Generated from src/base/metrics/alerts/rules.rs by `just generate`. Adapt your own copy as needed.
+# Generated from src/serve/common/metrics/alerts/rules.rs by `just generate`. Adapt your own copy as needed.
 groups:
   - name: ringpost-cluster
     rules:

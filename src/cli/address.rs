@@ -2,7 +2,7 @@
 
 use super::outcome::{Failure, rejected};
 use clap::Args;
-use ringpost::client::{Error, RootCertificates, Target, Token};
+use ringpost_client::{Error, RootCertificates, Target, Token};
 
 /// Loads the PEM file given by `--ca`.
 pub fn root_certificates(path: &str) -> Result<RootCertificates, Failure> {

@@ -1,31 +1,28 @@
 //! The `ringpost` command-line interface.
 //!
-//! [`args::Cli`] defines the subcommands, [`settings`] merges flags with the environment and the
-//! configuration file, and [`run`] dispatches to the module that implements each command.
+//! [`command::Cli`] defines the subcommands, [`settings`] merges flags with the environment and the
+//! configuration file, and [`run`] dispatches to the module that implements each command. The
+//! modules `proxy` and `serve` have the commands that need the Cargo feature of that name.
 //!
 //! Commands exit with 0 on success, 1 on failure, and 2 if the arguments or configuration are
 //! invalid.
 
-mod access;
 mod address;
-mod archive;
+mod archive_status;
 pub mod args;
-mod backup;
-mod bench;
-mod bootstrap;
+mod command;
 mod controls;
-mod demo;
-mod dev;
-mod inspect;
 mod manual;
+mod node_command;
 mod open_files;
 mod outcome;
 pub mod output;
 mod process;
+#[cfg(feature = "proxy")]
 mod proxy;
 mod proxy_status;
-mod remove;
 mod request;
+#[cfg(feature = "serve")]
 mod serve;
 mod settings;
 pub mod signals;
@@ -36,8 +33,8 @@ use std::process::ExitCode;
 
 use clap::CommandFactory as _;
 
-use args::Cli;
-use outcome::{CommandResult, Failure};
+use command::Cli;
+use outcome::{CommandResult, Failure, run_async};
 use output::{flush_log, print_diagnostic};
 use settings::Settings;
 
@@ -55,40 +52,16 @@ pub fn main() -> ExitCode {
 
 fn run() -> CommandResult {
     let (command, settings) =
-        Settings::read(std::env::args_os(), ringpost::config::memory::limit())?;
+        Settings::read(std::env::args_os(), ringpost_base::config::memory::limit())?;
     match command {
-        Cli::Serve(args) => run_async(serve::run(*args, &settings, process::announce)),
+        #[cfg(feature = "proxy")]
         Cli::Proxy(args) => run_async(proxy::run(*args, &settings)),
-        Cli::Dev(args) => run_async(dev::run(args)),
-        Cli::Demo(args) => run_async(demo::run(args)),
+        #[cfg(feature = "serve")]
+        Cli::Serve(command) => serve::dispatch(command, &settings),
         Cli::Locate(args) => run_async(request::locate(args)),
         Cli::Status(args) => run_async(status::run(args)),
-        Cli::Bootstrap(args) => run_async(bootstrap::run(args)),
-        Cli::Remove(args) => run_async(remove::run(args)),
-        Cli::Archive(args) => run_async(archive::run(args)),
-        Cli::User(args) => run_async(inspect::user(args)),
-        Cli::Room(args) => run_async(inspect::room(args)),
-        Cli::Rooms(args) => run_async(inspect::rooms(args)),
-        Cli::Tail(args) => run_async(inspect::tail(args)),
-        Cli::Config(args) => run_async(inspect::config(args)),
         Cli::Health(args) => run_async(request::health(args)),
-        Cli::Backup(args) => run_async(backup::backup(args)),
-        Cli::Restore(args) => run_async(backup::restore(args)),
-        Cli::Import(args) => run_async(backup::import(args)),
-        Cli::Export(args) => run_async(backup::export(args)),
-        Cli::Send(args) => run_async(request::send(args)),
-        Cli::Access(args) => access::run(&args),
-        Cli::Bench(args) => run_async(bench::run(*args)),
         Cli::Completions(args) => Ok(manual::completions(&args, Cli::command())),
         Cli::Man(args) => manual::pages(&args, Cli::command()),
     }
-}
-
-fn run_async(command: impl Future<Output = CommandResult>) -> CommandResult {
-    let runtime = tokio::runtime::Runtime::new()
-        .map_err(|error| format!("failed to start the async runtime: {error}"))?;
-    let outcome = runtime.block_on(command);
-    // Do not wait for blocking tasks: a hung DNS lookup would delay the exit.
-    runtime.shutdown_background();
-    outcome
 }

@@ -27,3 +27,13 @@ pub fn rejected(reason: impl Display) -> Failure {
     let message = reason.to_string();
     Failure { code: 2, message }
 }
+
+/// Runs an asynchronous command on a runtime of its own.
+pub fn run_async(command: impl Future<Output = CommandResult>) -> CommandResult {
+    let runtime = tokio::runtime::Runtime::new()
+        .map_err(|error| format!("failed to start the async runtime: {error}"))?;
+    let outcome = runtime.block_on(command);
+    // Do not wait for blocking tasks: a hung DNS lookup would delay the exit.
+    runtime.shutdown_background();
+    outcome
+}

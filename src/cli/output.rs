@@ -11,7 +11,6 @@ use std::thread;
 use std::time::Duration;
 
 use clap::ValueEnum;
-use ringpost_base::util::span;
 use ringpost_net::runtime::log_queue::LogQueue;
 use tracing_subscriber::filter::{LevelFilter, ParseError, Targets};
 use tracing_subscriber::layer::SubscriberExt as _;
@@ -140,9 +139,14 @@ impl LogFilter {
 /// Extends a filter so that it cannot hide panics, filter changes, or the spans that give other
 /// lines their context.
 fn with_essentials(filter: Targets) -> Targets {
+    let targets = [
+        PANIC_TARGET,
+        #[cfg(feature = "serve")]
+        ringpost_common::util::span::TARGET,
+    ];
     filter
         .with_target(FILTER_TARGET, LevelFilter::INFO)
-        .with_targets([PANIC_TARGET, span::TARGET].map(|target| (target, LevelFilter::ERROR)))
+        .with_targets(targets.map(|target| (target, LevelFilter::ERROR)))
 }
 
 /// Starts logging to standard error, filtered by [`log_filter`]. Call [`flush_log`] before the

@@ -9,7 +9,10 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
-use ringpost::{Config, Ready, RunError};
+use ringpost::RunError;
+use ringpost::id::NodeId;
+use ringpost_base::config::NodeConfig;
+use ringpost_net::listen::addresses::Ready;
 use tokio::sync::mpsc;
 use tracing::{error, info, warn};
 use tracing_subscriber::filter::LevelFilter;
@@ -20,11 +23,11 @@ use super::output::{
     LogFilter, LogFormat, flush_log, log_filter, print, print_in_background, print_stderr,
     start_log,
 };
-use super::settings::{Settings, unknown_variables};
+use super::settings::Settings;
 use super::signals::{reload_signals, signals};
 use super::terminal;
 
-/// A running node of either kind. See [`ringpost::Node`] for the methods.
+/// A running node of either kind. Both kinds document the methods.
 pub trait Supervised {
     fn why_not_ready(&self) -> Option<String>;
     fn reload(&self);
@@ -33,19 +36,23 @@ pub trait Supervised {
     async fn wait(&self) -> Result<(), RunError>;
 }
 
-fn variable_warnings() -> Vec<String> {
-    unknown_variables(std::env::vars_os().map(|(name, _)| name))
+fn variable_warnings(settings: &Settings) -> Vec<String> {
+    settings.unknown_variables(std::env::vars_os().map(|(name, _)| name))
 }
 
 /// Prints the outcome of `--check` for a valid configuration.
-pub fn print_checked(config: &Config, settings: &Settings, warnings: Vec<String>) -> CommandResult {
+pub fn print_checked(
+    id: &NodeId,
+    config: &NodeConfig,
+    settings: &Settings,
+    warnings: Vec<String>,
+) -> CommandResult {
     log_filter(LevelFilter::INFO).map_err(rejected)?;
-    let warnings = warnings.into_iter().chain(variable_warnings());
+    let warnings = warnings.into_iter().chain(variable_warnings(settings));
     for warning in warnings.chain(nonlocal_address_warnings(config)) {
         // Formatted as a comment, so the output is valid TOML even when merged with stdout.
         print_stderr("# warning: ", &warning);
     }
-    let id = &config.id;
     let toml = settings.to_toml();
     print(&format!(
         "# ok: the configuration for {id} is valid\n{toml}"
@@ -55,10 +62,11 @@ pub fn print_checked(config: &Config, settings: &Settings, warnings: Vec<String>
 
 /// Starts the log, raises the open file limit for this many `sockets`, and logs any warnings.
 pub fn prepare(
-    config: &Config,
+    config: &NodeConfig,
     settings: &Settings,
     format: LogFormat,
     sockets: usize,
+    warnings: Vec<String>,
 ) -> Result<LogFilter, Failure> {
     let log = start_log(LevelFilter::INFO, format).map_err(rejected)?;
     let mut file_limit_warning = raise_open_files(sockets);
@@ -69,10 +77,7 @@ pub fn prepare(
     if is_default && is_local {
         file_limit_warning = None;
     }
-    let warnings = config
-        .conflict_warnings()
-        .into_iter()
-        .chain(variable_warnings());
+    let warnings = warnings.into_iter().chain(variable_warnings(settings));
     for warning in warnings.chain(file_limit_warning) {
         warn!("{warning}");
     }
@@ -83,21 +88,19 @@ pub fn prepare(
 ///
 /// This is not an error, because the configuration may be meant for another machine. The ports are
 /// not probed, because the node may already be running.
-fn nonlocal_address_warnings(config: &Config) -> impl Iterator<Item = String> {
-    let listeners = [
-        ("listen", config.listen),
-        ("peer-listen", config.peer_listen),
-        ("admin-listen", config.admin_listen),
-    ];
-    listeners.into_iter().filter_map(|(flag, address)| {
-        let error = TcpListener::bind((address.ip(), 0)).err()?;
-        (error.kind() == ErrorKind::AddrNotAvailable).then(|| {
-            format!(
-                "--{flag} = {address}: this machine does not have this address, so the node \
+fn nonlocal_address_warnings(config: &NodeConfig) -> impl Iterator<Item = String> {
+    config
+        .listeners()
+        .into_iter()
+        .filter_map(|(flag, address)| {
+            let error = TcpListener::bind((address.ip(), 0)).err()?;
+            (error.kind() == ErrorKind::AddrNotAvailable).then(|| {
+                format!(
+                    "--{flag} = {address}: this machine does not have this address, so the node \
                  cannot start here"
-            )
+                )
+            })
         })
-    })
 }
 
 /// The signals that a node's process handles. Install them before reading any files: by default,

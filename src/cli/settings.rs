@@ -12,32 +12,19 @@ use std::path::PathBuf;
 use super::outcome::{Failure, rejected};
 use clap::error::{ContextKind, ErrorKind};
 use clap::{Arg, ArgMatches, Command, CommandFactory as _, FromArgMatches as _};
-use ringpost::config::{memory, parts};
+use ringpost_base::config::parts;
 use toml::Value;
 
-use super::args::{Cli, with_common_help};
+use super::command::Cli;
+use super::node_command::NodeCommand;
 use super::output::print_diagnostic;
 
 /// The commands that have settings.
-const NODE_COMMANDS: [&str; 2] = ["serve", "proxy"];
-/// The command, name and description of each required setting. clap cannot check these, because
-/// they may come from the file.
-const REQUIRED: [(&str, &str, &str); 3] = [
-    (
-        "serve",
-        "id",
-        "choose a unique name for the node, such as n1",
-    ),
-    (
-        "proxy",
-        "upstream",
-        "give your app's address, such as 127.0.0.1:3000",
-    ),
-    (
-        "proxy",
-        "key",
-        "say where a request has its key, such as query:user",
-    ),
+const NODE_COMMANDS: &[NodeCommand] = &[
+    #[cfg(feature = "proxy")]
+    super::proxy::command::NODE_COMMAND,
+    #[cfg(feature = "serve")]
+    super::serve::command::NODE_COMMAND,
 ];
 
 /// The effective command line, and the source of each of a node's settings.
@@ -48,8 +35,10 @@ pub struct Settings {
     from_file: Vec<String>,
     /// Keys of the settings whose values were derived from the memory limit.
     from_limit: Vec<&'static str>,
-    /// One of [`NODE_COMMANDS`].
+    /// The name of one of [`NODE_COMMANDS`].
     command: &'static str,
+    /// See [`NodeCommand::full_help`].
+    full_help: &'static str,
     values: ArgMatches,
 }
 
@@ -64,12 +53,9 @@ impl Settings {
         settings.argv.extend(argv);
         let mut matches = settings.matches()?;
         let name = matches.subcommand_name();
-        if let Some(command) = NODE_COMMANDS
-            .into_iter()
-            .find(|command| Some(*command) == name)
-        {
-            settings.command = command;
-            let values = |matches: &ArgMatches| matches.subcommand_matches(command).cloned();
+        if let Some(command) = NODE_COMMANDS.iter().find(|it| Some(it.name) == name) {
+            (settings.command, settings.full_help) = (command.name, command.full_help);
+            let values = |matches: &ArgMatches| matches.subcommand_matches(command.name).cloned();
             if let Some(file) = values(&matches)
                 .unwrap_or_default()
                 .get_one::<PathBuf>("config")
@@ -77,15 +63,12 @@ impl Settings {
                 settings.file.clone_from(file);
                 settings.add_file()?;
             }
-            for (key, value) in memory_limit.into_iter().flat_map(memory::defaults_within) {
+            for (key, value) in memory_limit.into_iter().flat_map(command.defaults_within) {
                 settings.add_from_limit(key, value);
             }
             matches = settings.matches()?;
             settings.values = values(&matches).unwrap_or_default();
-            for (_, key, advice) in REQUIRED
-                .into_iter()
-                .filter(|required| required.0 == command)
-            {
+            for (key, advice) in command.required {
                 if !settings.values.contains_id(key) {
                     let reason = format!("it is required; {advice}");
                     return Err(rejected(settings.rejection(key, "", &reason)));
@@ -101,7 +84,9 @@ impl Settings {
     fn matches(&self) -> Result<ArgMatches, Failure> {
         let mut command = Cli::command();
         if !self.argv.iter().any(|word| word == "--help-all") {
-            command = command.mut_subcommand("serve", with_common_help);
+            for node in NODE_COMMANDS {
+                command = command.mut_subcommand(node.name, node.shorten_help);
+            }
         }
         let error = match command.try_get_matches_from(&self.argv) {
             Ok(matches) => return Ok(matches),
@@ -138,14 +123,11 @@ impl Settings {
             if !known.contains(key) {
                 let suggestion =
                     nearest(key, &known).map(|suggestion| format!("; did you mean {suggestion}?"));
-                let advice = match self.command {
-                    "serve" => "no such key, see `ringpost serve --help-all`",
-                    _ => "no such key, see `ringpost proxy --help`",
-                };
+                let help = self.full_help;
                 let file = self.file.display();
                 let suggestion = suggestion.unwrap_or_default();
                 return Err(rejected(format!(
-                    "{key} = {value} ({file}): {advice}{suggestion}"
+                    "{key} = {value} ({file}): no such key, see `{help}`{suggestion}"
                 )));
             }
             if self.source(key).is_none() {
@@ -164,7 +146,7 @@ impl Settings {
 
     /// Appends a default derived from the memory limit, unless the setting has an explicit value.
     fn add_from_limit(&mut self, key: &'static str, value: u64) {
-        if self.declared().iter().any(|arg| arg.get_id() == key) && self.source(key).is_none() {
+        if self.source(key).is_none() {
             self.from_limit.push(key);
             let flag = key.replace('_', "-");
             self.argv.push(format!("--{flag}={value}").into());
@@ -224,6 +206,34 @@ impl Settings {
             .map(|arg| (arg.get_id().to_string(), self.value(&arg)))
     }
 
+    /// Returns a warning for each `RINGPOST_` environment variable that is not a setting.
+    pub fn unknown_variables(&self, variables: impl IntoIterator<Item = OsString>) -> Vec<String> {
+        let command = Cli::command();
+        let arguments = command.get_subcommands().flat_map(Command::get_arguments);
+        let known = arguments.filter(|arg| arg.get_env().is_some());
+        let known: Vec<_> = known.map(|arg| arg.get_id().to_string()).collect();
+        let warning = |name: OsString| {
+            let key = name.to_str()?.strip_prefix("RINGPOST_")?.to_lowercase();
+            // Kubernetes injects variables such as `RINGPOST_SERVICE_PORT` for a service named
+            // `ringpost`.
+            let is_from_kubernetes = key
+                .split('_')
+                .any(|word| matches!(word, "port" | "service"));
+            if is_from_kubernetes || known.contains(&key) {
+                return None;
+            }
+            let advice = nearest(&key, &known).map_or_else(
+                || format!("`{}` lists the settings", self.full_help),
+                |suggestion| format!("did you mean {}?", variable(suggestion)),
+            );
+            let name = variable(&key);
+            Some(format!(
+                "the environment variable {name} is not a setting and has no effect; {advice}"
+            ))
+        };
+        variables.into_iter().filter_map(warning).collect()
+    }
+
     /// Returns the settings that are allowed in a configuration file, in `--help` order.
     fn declared(&self) -> Vec<Arg> {
         let cli = Cli::command();
@@ -274,41 +284,6 @@ fn variable(key: &str) -> String {
     format!("RINGPOST_{}", key.to_uppercase())
 }
 
-/// Prefixes of the `RINGPOST_` variables used by the test suite, which should not cause warnings.
-const TEST_PREFIXES: [&str; 12] = [
-    "bin", "chaos_", "chromium", "fuzz_", "helm", "insist", "promtool", "proxies", "python",
-    "sim_", "test_", "ws",
-];
-
-/// Returns a warning for each `RINGPOST_` environment variable that is not a setting.
-pub fn unknown_variables(variables: impl IntoIterator<Item = OsString>) -> Vec<String> {
-    let command = Cli::command();
-    let arguments = command.get_subcommands().flat_map(Command::get_arguments);
-    let known = arguments.filter(|arg| arg.get_env().is_some());
-    let known: Vec<_> = known.map(|arg| arg.get_id().to_string()).collect();
-    let warning = |name: OsString| {
-        let key = name.to_str()?.strip_prefix("RINGPOST_")?.to_lowercase();
-        // Kubernetes injects variables such as `RINGPOST_SERVICE_PORT` for a service named
-        // `ringpost`.
-        let is_from_kubernetes = key
-            .split('_')
-            .any(|word| matches!(word, "port" | "service"));
-        let is_from_tests = TEST_PREFIXES.iter().any(|start| key.starts_with(start));
-        if is_from_kubernetes || is_from_tests || known.contains(&key) {
-            return None;
-        }
-        let advice = nearest(&key, &known).map_or_else(
-            || "`ringpost serve --help-all` lists the settings".to_owned(),
-            |suggestion| format!("did you mean {}?", variable(suggestion)),
-        );
-        let name = variable(&key);
-        Some(format!(
-            "the environment variable {name} is not a setting and has no effect; {advice}"
-        ))
-    };
-    variables.into_iter().filter_map(warning).collect()
-}
-
 /// Returns the known name that is most similar to a misspelled one, if any is close enough.
 fn nearest<'a>(name: &str, known: &'a [String]) -> Option<&'a str> {
     /// Chosen so that `seed` matches `seeds`, but `colour` does not match `cluster`.
@@ -341,5 +316,5 @@ fn rejected_value(error: &clap::Error) -> Option<(String, String, String)> {
     Some((flag.to_owned(), value, reason))
 }
 
-#[cfg(test)]
+#[cfg(all(test, feature = "proxy", feature = "serve"))]
 mod tests;

@@ -13,7 +13,7 @@ use super::args::StatusArgs;
 use super::outcome::CommandResult;
 use super::output::{print, printable, table};
 use super::request::{get_admin, parse_from_node, text};
-use super::{archive, proxy_status};
+use super::{archive_status, proxy_status};
 
 /// Prints one node's view of the cluster.
 pub async fn run(args: StatusArgs) -> CommandResult {
@@ -268,8 +268,8 @@ fn render(cluster: &Value, address: &str) -> String {
         .chain(incidents(cluster))
         .chain(availability(cluster))
         .chain(advice(cluster, address))
-        .chain(archive::summary(&cluster["archive"]))
-        .chain(archive::advice(&cluster["archive"], address))
+        .chain(archive_status::summary(&cluster["archive"]))
+        .chain(archive_status::advice(&cluster["archive"], address))
         .chain((voters.len() == 2).then(|| caveat.to_owned()));
     parts.extend(lines.map(|line| printable(&line)));
     for failed in &failed_seeds {

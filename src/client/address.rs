@@ -4,7 +4,6 @@ use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
 
-use hyper::Uri;
 use hyper::http::uri::Authority;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use ringpost_base::tls::RootCertificates;
@@ -34,9 +33,10 @@ impl Target {
     ///
     /// URLs that start with `//` or `/` are resolved relative to this node. Returns `None` if the
     /// URL is invalid or would downgrade from TLS to plaintext.
+    #[cfg(feature = "websocket")]
     pub(super) fn resolve(&self, url: &str) -> Option<(Self, String)> {
         let scheme = if self.tls { "wss:" } else { "ws:" };
-        let uri: Uri = match url.strip_prefix('/') {
+        let uri: hyper::Uri = match url.strip_prefix('/') {
             Some(rest) if rest.starts_with('/') => format!("{scheme}{url}").parse(),
             Some(_) => return Some((self.clone(), url.to_owned())),
             None => url.parse(),

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use hyper::header::HeaderMap;
-use ringpost_base::error::CloseCode;
 use ringpost_base::util::lock::locked_ignoring_poison;
+use ringpost_common::error::CloseCode;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, copy, sink, split};
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{self, timeout_at};
@@ -20,7 +20,7 @@ use tokio_util::task::TaskTracker;
 
 use super::address::Target;
 use super::error::Error;
-use super::http::{self, Handshake};
+use super::handshake::{self, Handshake};
 use super::machine::{Attempt, ConnectionId, Input, Machine};
 use super::options::Options;
 use super::websocket::{self, Reader, Received};
@@ -145,7 +145,7 @@ impl Shared {
         let handshake = tokio::select! {
             // Boxed so that the handshake state does not enlarge the task for the lifetime of the
             // connection.
-            handshake = Box::pin(http::upgrade(node, &attempt.path, credentials)) => handshake,
+            handshake = Box::pin(handshake::upgrade(node, &attempt.path, credentials)) => handshake,
             // The machine sends nothing before the welcome, so this completes only if it abandons
             // the attempt.
             _ = texts.recv() => return,

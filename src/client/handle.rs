@@ -13,13 +13,14 @@ use tokio_util::sync::DropGuard;
 use super::address::Target;
 use super::conversations::{Conversations, Members, PrefsPatch};
 use super::driver::{Shared, now};
-use super::error::{Error, Failure, SendError};
+use super::error::Error;
 use super::machine::{Caller, Machine, OpenMessage, RequestKind, RequestResult};
 use super::messages::{Change, Event, History, Joined, Position, Receipt};
 use super::messages::{Recipient, RoomPage, Stats};
 use super::options::{ChangeOptions, Options, Qos, SendOptions};
 use super::reads::Reads;
 use super::requests::{ChangeHead, ID_BYTES, MessageRef, Request, format_id};
+use super::send_error::{Failure, SendError};
 
 /// A connection to a cluster on behalf of one user.
 ///

@@ -6,17 +6,15 @@ use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
-use fastwebsockets::handshake::generate_key;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
 use hyper::client::conn::http1::{self, Parts};
-use hyper::header::{self, HeaderMap, HeaderValue};
+use hyper::header::{self, HeaderValue};
 use hyper::http::request::Builder;
 use hyper::http::response::Parts as Head;
-use hyper::{Request, Response, StatusCode};
+use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
 use ringpost_base::tls::{self, Advice, RootCertificates, Socket};
-use ringpost_base::upgrade::{CLOSE_CODE_HEADER, SUBPROTOCOL_JSON, accept};
 use ringpost_base::util::json::parse_value;
 use rustls::pki_types::ServerName;
 use serde_json::Value;
@@ -29,7 +27,7 @@ use super::error::Error;
 
 /// The maximum size of a response body. For scale, the cluster view of 1,000 members is about 200
 /// KiB.
-const BODY_BYTES_MAX: usize = 16 * 1024 * 1024;
+pub(super) const BODY_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 /// Sends a GET request with an optional `Authorization` header, and returns the response body.
 ///
@@ -106,87 +104,8 @@ impl StreamingBody {
     }
 }
 
-/// The outcome of a WebSocket handshake that was not rejected.
-pub(super) enum Handshake {
-    /// The server switched protocols. `buffered` contains any bytes read after its response.
-    Upgraded { socket: Socket, buffered: Bytes },
-    /// The server redirected the client.
-    Redirected { url: String },
-}
-
-/// Performs the WebSocket handshake.
-///
-/// We use fastwebsockets to compute the key and the expected `Sec-WebSocket-Accept`, but not its
-/// `handshake::client`. For any status other than 101, that function returns only the status code,
-/// and we need the headers and body of redirects and rejections.
-pub(super) async fn upgrade(
-    target: &Target,
-    path: &str,
-    credentials: Option<&HeaderMap>,
-) -> Result<Handshake, Error> {
-    let key = generate_key();
-    let mut request = Request::get(path)
-        .header(header::CONNECTION, "Upgrade")
-        .header(header::UPGRADE, "websocket")
-        .header(header::SEC_WEBSOCKET_VERSION, "13")
-        .header(header::SEC_WEBSOCKET_PROTOCOL, SUBPROTOCOL_JSON)
-        .header(header::SEC_WEBSOCKET_KEY, &key);
-    for (name, value) in credentials.into_iter().flatten() {
-        request = request.header(name, value);
-    }
-    let (response, connection) = exchange(target, request, None, Bytes::new()).await?;
-    if response.status() != StatusCode::SWITCHING_PROTOCOLS {
-        let url = redirect_url(target, response).await?;
-        return Ok(Handshake::Redirected { url });
-    }
-    if response.headers().get(header::SEC_WEBSOCKET_ACCEPT) != Some(&accept(&key)) {
-        let reason = "is not a WebSocket server: Sec-WebSocket-Accept is wrong";
-        return Err(Error::unexpected_response(target, reason));
-    }
-    let parts = connection.await.map_err(|error| not_http(target, &error))?;
-    let parts = parts.map_err(|error| not_http(target, &error))?;
-    Ok(Handshake::Upgraded {
-        socket: parts.io.into_inner(),
-        buffered: parts.read_buf,
-    })
-}
-
-/// Extracts the URL from a redirect response. Any other response is an error.
-async fn redirect_url(target: &Target, response: Response<Incoming>) -> Result<String, Error> {
-    let (head, body) = response.into_parts();
-    let body = read_body(target, body, BODY_BYTES_MAX).await?;
-    let value = parse_value(&body).unwrap_or_default();
-    let location = head
-        .headers
-        .get(header::LOCATION)
-        .and_then(|url| url.to_str().ok());
-    match value["url"].as_str().or(location) {
-        Some(url) if head.status.is_redirection() => Ok(url.to_owned()),
-        _ => Err(handshake_error(target, &head, &body)),
-    }
-}
-
-/// Converts a failed handshake into an error.
-///
-/// A status that would stop the client counts as a rejection only if it has the close code header,
-/// which shows that it came from a node rather than a gateway.
-fn handshake_error(target: &Target, head: &Head, body: &[u8]) -> Error {
-    let error = rejected(target, head, body);
-    match &error {
-        Error::Rejected { response, .. }
-            if error.is_final() && !head.headers.contains_key(CLOSE_CODE_HEADER) =>
-        {
-            Error::unexpected_response(
-                target,
-                format!("responded with {response} (not from a Ringpost node)"),
-            )
-        }
-        _ => error,
-    }
-}
-
 /// Builds an [`Error::Rejected`] that summarizes the status and the error message in the body.
-fn rejected(target: &Target, head: &Head, body: &[u8]) -> Error {
+pub(super) fn rejected(target: &Target, head: &Head, body: &[u8]) -> Error {
     let status = head.status;
     let retry_after = head.headers.get(header::RETRY_AFTER);
     let seconds = retry_after.and_then(|value| value.to_str().ok()?.parse().ok());
@@ -210,7 +129,7 @@ type Connection = AbortOnDropHandle<hyper::Result<Parts<TokioIo<Socket>>>>;
 
 /// Connects, sends one request and waits for the response headers. The body remains readable as
 /// long as the returned `Connection` is alive.
-async fn exchange(
+pub(super) async fn exchange(
     target: &Target,
     request: Builder,
     authorization: Option<HeaderValue>,
@@ -259,7 +178,11 @@ async fn connect(target: &Target) -> Result<Socket, Error> {
     })
 }
 
-async fn read_body(target: &Target, body: Incoming, bytes_max: usize) -> Result<Bytes, Error> {
+pub(super) async fn read_body(
+    target: &Target,
+    body: Incoming,
+    bytes_max: usize,
+) -> Result<Bytes, Error> {
     let body = Limited::new(body, bytes_max);
     let body = body.collect().await.map_err(|error| {
         let reason =
@@ -269,7 +192,7 @@ async fn read_body(target: &Target, body: Incoming, bytes_max: usize) -> Result<
     Ok(body.to_bytes())
 }
 
-fn not_http(target: &Target, error: &dyn std::fmt::Display) -> Error {
+pub(super) fn not_http(target: &Target, error: &dyn std::fmt::Display) -> Error {
     Error::unexpected_response(
         target,
         format!("did not send a valid HTTP response: {error}"),
@@ -316,21 +239,5 @@ mod tests {
         };
         assert_eq!(parse_retry_after("3"), Some(Duration::from_secs(3)));
         assert_eq!(parse_retry_after("Fri, 31 Dec 1999 23:59:59 GMT"), None);
-    }
-
-    #[test]
-    fn status_is_final_only_with_the_close_code_header() {
-        let is_final = |response: hyper::http::response::Builder| {
-            let (head, ()) = response.body(()).unwrap().into_parts();
-            let body = br#"{"error":{"code":"not_allowed","message":"no"}}"#;
-            handshake_error(&"a:1".parse().unwrap(), &head, body).is_final()
-        };
-        for status in [200, 302, 400, 401, 403, 404, 407, 426, 451, 500, 511] {
-            assert!(!is_final(Response::builder().status(status)), "{status}");
-        }
-        for (status, code) in [(400, 4500), (401, 4501), (403, 4503)] {
-            let response = Response::builder().status(status);
-            assert!(is_final(response.header(CLOSE_CODE_HEADER, code)));
-        }
     }
 }

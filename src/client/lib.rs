@@ -58,34 +58,57 @@
 //! `wss://` URLs use TLS 1.2 or 1.3. To trust a private certificate authority, set
 //! [`Options::root_certificates`].
 
+// Without the feature `websocket`, this is only the HTTP client that the operator commands need.
 mod address;
-mod conversations;
-mod driver;
 mod error;
-mod handle;
 #[doc(hidden)]
 pub mod http;
-#[doc(hidden)]
-#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
-pub mod machine;
-mod messages;
-mod options;
-mod reads;
-mod requests;
-mod text;
-mod websocket;
+mod token;
 
 #[doc(hidden)]
 pub use address::percent_encode;
 pub use address::{InvalidTarget, Target};
-pub use conversations::{
-    Alerts, Conversation, Conversations, Member, Members, Permissions, Prefs, PrefsPatch,
-};
-pub use error::{Error, Failure, SendError};
-pub use handle::{Client, PendingReceipt};
-pub use messages::{
-    Appended, Change, Changed, Event, History, Joined, Message, MessageState, Position, Reacted,
-    Reaction, Receipt, Recipient, RoomPage, Stats,
-};
-pub use options::{ChangeOptions, Options, Qos, SendOptions, Token};
+pub use error::Error;
 pub use ringpost_base::tls::{InvalidCertificates, RootCertificates};
+pub use token::Token;
+
+#[cfg(feature = "websocket")]
+mod conversations;
+#[cfg(feature = "websocket")]
+mod driver;
+#[cfg(feature = "websocket")]
+mod handle;
+#[cfg(feature = "websocket")]
+mod handshake;
+#[cfg(feature = "websocket")]
+#[doc(hidden)]
+#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
+pub mod machine;
+#[cfg(feature = "websocket")]
+mod messages;
+#[cfg(feature = "websocket")]
+mod options;
+#[cfg(feature = "websocket")]
+mod reads;
+#[cfg(feature = "websocket")]
+mod requests;
+#[cfg(feature = "websocket")]
+mod send_error;
+#[cfg(feature = "websocket")]
+mod text;
+#[cfg(feature = "websocket")]
+mod websocket;
+
+#[cfg(feature = "websocket")]
+pub use {
+    conversations::{
+        Alerts, Conversation, Conversations, Member, Members, Permissions, Prefs, PrefsPatch,
+    },
+    handle::{Client, PendingReceipt},
+    messages::{
+        Appended, Change, Changed, Event, History, Joined, Message, MessageState, Position,
+        Reacted, Reaction, Receipt, Recipient, RoomPage, Stats,
+    },
+    options::{ChangeOptions, Options, Qos, SendOptions},
+    send_error::{Failure, SendError},
+};

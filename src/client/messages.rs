@@ -10,7 +10,8 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 
 use super::conversations::Prefs;
-use super::error::{Error, Failure};
+use super::error::Error;
+use super::send_error::Failure;
 use super::text::{LoneSurrogates, TextChunk, decode_pair};
 
 /// An event returned by [`Client::next`](super::Client::next).

@@ -6,8 +6,8 @@ use std::sync::{Arc, Mutex, Weak};
 
 use ringpost_base::util::lock::locked;
 
-use super::error::SendError;
 use super::messages::Position;
+use super::send_error::SendError;
 
 /// The rooms that are being marked as read.
 #[derive(Debug, Default)]

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use fastwebsockets::{
     Frame, OpCode, Role, WebSocketError, WebSocketRead, WebSocketWrite, after_handshake_split,
 };
-use ringpost_base::error::{CloseCode, close_code_is_valid};
+use ringpost_common::error::{CloseCode, close_code_is_valid};
 use tokio::io::{AsyncRead, AsyncWrite, BufWriter};
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::sync::watch;

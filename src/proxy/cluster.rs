@@ -6,17 +6,17 @@
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard};
 use std::time::Duration;
 
-use ringpost_base::id::{Generation, Quoted};
-use ringpost_base::metrics::counters::Counters;
+use bytes::Bytes;
+use ringpost_base::id::{Generation, NodeId, Quoted};
+use ringpost_base::metrics::shared::SharedMetrics;
 use ringpost_base::util::lock::locked;
 use ringpost_cluster::membership::Input;
 use ringpost_cluster::membership::seeds::{FailedSeeds, SeedReply};
-use ringpost_cluster::ring::view::{AppState, Member, MemberState, Standing, View};
+use ringpost_cluster::ring::view::{Member, MemberState, Standing, View};
 use ringpost_net::peer::{Candidate, Command, Host, PeerGate, Slowdown};
 use ringpost_net::runtime::log_throttle::LogThrottle;
 use ringpost_net::runtime::supervisor::propagate_panic;
 use ringpost_net::runtime::tasks::Tasks;
-use ringpost_net::wire::proto::Caller;
 use tokio::sync::{SetOnce, mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::TaskTracker;
@@ -24,7 +24,7 @@ use tonic::Status;
 use tracing::{info, warn};
 
 use crate::app::App;
-use crate::config::ProxyConfig;
+use crate::config::{AppAddress, ProxyConfig};
 use crate::error::with_sources;
 use crate::holder::Holder;
 use crate::metrics::Metrics;
@@ -32,6 +32,7 @@ use crate::peers::{Call, Peers};
 use crate::rules::health::{Health, Refusals};
 use crate::rules::holds::{Ask, Holds};
 use crate::rules::joining::{Entry, Joining, Obstacle};
+use crate::rules::mode::AppState;
 use crate::rules::target::is_stopping;
 use crate::socket::is_exhaustion;
 
@@ -47,12 +48,13 @@ const ASK_TIMEOUT: Duration = Duration::from_secs(5);
 const JOIN_WARNING_DELAY: Duration = Duration::from_secs(12);
 
 pub struct Cluster {
+    pub me: NodeId,
     /// The latest view whose ring has been built.
     views: watch::Sender<Arc<View>>,
     pub holder: Arc<Holder>,
     /// Tracks what a stopping node waits for: client connections, responses and WebSockets.
     pub in_progress: TaskTracker,
-    pub counters: Arc<Counters>,
+    pub shared_metrics: Arc<SharedMetrics>,
     pub metrics: Arc<Metrics>,
     slowdown: Slowdown,
     failed_seeds: Mutex<FailedSeeds>,
@@ -72,10 +74,11 @@ impl Cluster {
         let key_sources = config.keys.iter().map(ToString::to_string);
         let holds = Holds::new(Arc::clone(&view), config.timing, rand::random());
         Self {
+            me: view.me.clone(),
             views: watch::Sender::new(view),
             holder: Holder::new(holds),
             in_progress: TaskTracker::new(),
-            counters: Arc::default(),
+            shared_metrics: Arc::default(),
             metrics: Arc::default(),
             slowdown: Slowdown::default(),
             failed_seeds: Mutex::default(),
@@ -188,7 +191,7 @@ impl Cluster {
     pub async fn join(&self, config: &ProxyConfig, gossip: &mpsc::Sender<Command>) {
         // Otherwise, a node that is ready could still report a healthy app as down.
         self.has_checked_app.wait().await;
-        let node = self.view().me.clone();
+        let node = &self.me;
         let mut log = LogThrottle::default();
         loop {
             match self.decide_entry() {
@@ -228,14 +231,14 @@ impl Cluster {
             let is_full =
                 announced == Some(AppState::Passing) && error.as_ref().is_some_and(is_exhaustion);
             if is_full && full_log.allow().is_some() {
-                warn!(node = %config.node.id, error = error.as_ref().map(display),
+                warn!(node = %self.me, error = error.as_ref().map(display),
                     "out of local ports or file descriptors");
             }
             let was_refused = error.as_ref().is_some_and(|error| app.has_refused(error));
             if refusals.record(was_refused, origin.elapsed()) {
                 let keys = self.holder.with(|holds, _| holds.release_all());
                 if keys > 0 {
-                    warn!(node = %config.node.id, keys,
+                    warn!(node = %self.me, keys,
                         "moving all keys away, because the app refuses connections");
                 }
             }
@@ -246,9 +249,11 @@ impl Cluster {
             locked(&self.app_error).clone_from(&reason);
             let state = health.record(error.is_none() || is_full, started, origin.elapsed());
             if announced.replace(state) != Some(state) {
-                log_app_state(config, state, reason.as_deref());
+                log_app_state(&self.me, &config.upstream, state, reason.as_deref());
                 // Fails only if the node has stopped.
-                let _ = gossip.send(Command::Input(Input::App(state))).await;
+                let _ = gossip
+                    .send(Command::Input(Input::Advertise(state.into())))
+                    .await;
                 let _ = self.has_checked_app.set(());
             }
             sleep(CHECK_INTERVAL).await;
@@ -256,8 +261,7 @@ impl Cluster {
     }
 }
 
-fn log_app_state(config: &ProxyConfig, state: AppState, reason: Option<&str>) {
-    let (node, app) = (&config.node.id, &config.upstream);
+fn log_app_state(node: &NodeId, app: &AppAddress, state: AppState, reason: Option<&str>) {
     match state {
         AppState::Passing => info!(%node, %app, "the app is healthy"),
         AppState::Failing => warn!(%node, %app, reason, "the app failed a check"),
@@ -268,18 +272,14 @@ fn log_app_state(config: &ProxyConfig, state: AppState, reason: Option<&str>) {
 }
 
 impl Host for Cluster {
-    fn is_proxy(&self) -> bool {
-        true
-    }
-
     fn generation(&self) -> Generation {
         let view = self.view();
         view.me()
             .map_or_else(Generation::default, |me| me.generation)
     }
 
-    fn counters(&self) -> &Counters {
-        &self.counters
+    fn metrics(&self) -> &SharedMetrics {
+        &self.shared_metrics
     }
 
     fn slowdown(&self) -> &Slowdown {
@@ -309,8 +309,8 @@ impl Host for Cluster {
         locked(&self.joining).record(self.started_at.elapsed(), seed, replies);
     }
 
-    fn describe(&self, caller: &mut Caller) {
-        caller.key_sources.clone_from(&self.key_sources);
+    fn describe(&self) -> Bytes {
+        self.key_sources.clone().into()
     }
 
     fn admit(&self, _: &PeerGate, peer: &Candidate<'_>) -> Result<(), Status> {
@@ -326,11 +326,11 @@ impl Host for Cluster {
             return Err(Status::failed_precondition(reason));
         }
         // Rejecting a peer for its `--key` would split the cluster during a rolling change of it.
-        if peer.caller.key_sources != self.key_sources
+        if peer.data != self.key_sources.as_bytes()
             && locked(&self.key_mismatch_log).allow().is_some()
         {
-            warn!(node = %self.view().me, peer = %id, ours = self.key_sources,
-                theirs = %Quoted::new(&peer.caller.key_sources),
+            warn!(node = %self.me, peer = %id, ours = self.key_sources,
+                theirs = %Quoted::new(&String::from_utf8_lossy(peer.data)),
                 "a peer has a different --key, so a user or room can end up on two instances");
         }
         Ok(())

@@ -1,53 +1,18 @@
-//! The settings of a proxy node: a few of its own, and those of `serve` that concern any node.
+//! The settings of a proxy node: a few of its own, and those that every node has.
 
 use std::fmt;
 use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::error::ErrorKind;
-use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
+use clap::Args;
 use hyper::Uri;
 use ringpost_base::config::address::dialable_host;
-use ringpost_base::config::{Config, ConfigError, Redirect, parse_duration, parts};
+use ringpost_base::config::{ConfigError, NodeConfig, memory, parse_duration, parts};
 use ringpost_base::id::{NODE_ID_BYTES_MAX, NodeId};
-use ringpost_cluster::ring::Partitions;
 
 use crate::rules::holds::Timing;
 use crate::rules::key::{InvalidSource, KeySource};
-
-/// The settings that `proxy` shares with `serve`.
-const SHARED: [&str; 29] = [
-    "cluster",
-    "listen",
-    "peer_listen",
-    "admin_listen",
-    "seeds",
-    "advertise_url",
-    "advertise_peer",
-    "weight",
-    "threads",
-    "peer_ca",
-    "peer_cert",
-    "peer_key",
-    "cluster_secret_file",
-    "peer_networks",
-    "insecure_peers",
-    "api_keys_file",
-    "tls_cert",
-    "tls_key",
-    "admin_tls_cert",
-    "admin_tls_key",
-    "trusted_proxies",
-    "suspicion_timeout",
-    "handshake_timeout",
-    "max_header_bytes",
-    "max_connections",
-    "max_connections_per_address",
-    "handshake_rate",
-    "handshake_burst",
-    "exempt_networks",
-];
 
 /// The flags of `ringpost proxy`.
 #[derive(Debug, Args)]
@@ -87,7 +52,7 @@ pub struct ProxySettings {
     id: Option<NodeId>,
 
     #[command(flatten)]
-    shared: SharedArgs,
+    shared: NodeConfig,
 }
 
 /// The value of one `--key` flag.
@@ -158,56 +123,6 @@ fn health_path(text: &str) -> Result<Uri, &'static str> {
     path.ok_or("it must be a path, such as /healthz")
 }
 
-/// Accepts the flags in [`SHARED`], and leaves the rest of the [`Config`] at its defaults.
-#[derive(Debug)]
-struct SharedArgs(Config);
-
-fn serve_command() -> Command {
-    Config::augment_args(Command::new("serve"))
-}
-
-impl Args for SharedArgs {
-    fn augment_args(command: Command) -> Command {
-        let serve = serve_command();
-        let is_shared = |arg: &&Arg| SHARED.contains(&arg.get_id().as_str());
-        let shared = serve.get_arguments().filter(is_shared).cloned();
-        // Only the first paragraph of each flag's help applies to both commands.
-        let flags = shared.map(|arg| arg.long_help(None).display_order(None));
-        let url = "URL to report for this node. Default: the --listen address";
-        let weight = "This node's share of the keys, relative to other nodes (1-64). Default: 1";
-        let command = command.next_help_heading(None).args(flags);
-        command.mut_args(|arg| match arg.get_id().as_str() {
-            "advertise_url" => arg.help(url),
-            "weight" => arg.help(weight),
-            _ => arg,
-        })
-    }
-
-    fn augment_args_for_update(command: Command) -> Command {
-        Self::augment_args(command)
-    }
-}
-
-impl FromArgMatches for SharedArgs {
-    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        // clap can only build a `Config` from a command that has all of its flags.
-        let mut words = vec!["serve".into(), "--id=unnamed".into()];
-        for id in SHARED {
-            for value in matches.get_raw(id).into_iter().flatten() {
-                let mut word = std::ffi::OsString::from(format!("--{}=", id.replace('_', "-")));
-                word.push(value);
-                words.push(word);
-            }
-        }
-        let serve = serve_command().mut_args(|arg| arg.env(None::<&str>));
-        Config::from_arg_matches(&serve.try_get_matches_from(words)?).map(Self)
-    }
-
-    fn update_from_arg_matches(&mut self, _: &ArgMatches) -> Result<(), clap::Error> {
-        Err(clap::Error::new(ErrorKind::ArgumentConflict))
-    }
-}
-
 /// The configuration of a proxy node.
 #[derive(Debug, Clone)]
 pub struct ProxyConfig {
@@ -215,21 +130,13 @@ pub struct ProxyConfig {
     pub keys: Vec<KeySource>,
     pub health_path: Option<Uri>,
     pub timing: Timing,
-    /// The value of `--id`. [`Self::resolve_id`] sets the ID that the node uses.
+    /// The value of `--id`. [`Self::node_id`] returns the ID that the node uses.
     id: Option<NodeId>,
-    pub node: Config,
+    pub node: NodeConfig,
 }
 
 impl From<ProxySettings> for ProxyConfig {
     fn from(args: ProxySettings) -> Self {
-        let node = Config {
-            redirect: Redirect::Never,
-            replicas: 1,
-            // A partition without state costs nothing to move. With many of them, the ring's load
-            // bound rarely applies, which would move keys between nodes that have not changed.
-            partitions: Partitions::MAX.count().into(),
-            ..args.shared.0
-        };
         Self {
             upstream: args.upstream,
             keys: args.key.into_iter().flat_map(|sources| sources.0).collect(),
@@ -239,15 +146,20 @@ impl From<ProxySettings> for ProxyConfig {
                 rebalance: args.rebalance.0,
             },
             id: args.id,
-            node,
+            node: args.shared,
         }
     }
 }
 
 impl ProxyConfig {
+    /// Returns the defaults for a memory limit of `limit` bytes, as pairs of TOML key and value.
+    pub fn defaults_within(limit: u64) -> Vec<(&'static str, u64)> {
+        vec![("max_connections", memory::connections_within(limit))]
+    }
+
     /// Validates the settings, without reading any files.
     pub(crate) fn check(&self) -> Result<(), ConfigError> {
-        self.node.check_node()?;
+        self.node.check()?;
         let upstream = self
             .upstream
             .to_string()
@@ -258,11 +170,7 @@ impl ProxyConfig {
                 upstream.port() == own.port() && (upstream.ip() == own.ip() || is_covered)
             })
         };
-        let node = &self.node;
-        if [node.listen, node.peer_listen, node.admin_listen]
-            .iter()
-            .any(is_own)
-        {
+        if self.node.listeners().iter().any(|(_, own)| is_own(own)) {
             let reason = "this node listens there itself; the app needs a port of its own";
             return Err(ConfigError::new(
                 "upstream",
@@ -297,11 +205,11 @@ impl ProxyConfig {
         Err(ConfigError::new(flag, &peer, reason))
     }
 
-    /// Sets the node's ID, given the address that the peer port is bound to.
-    pub(crate) fn resolve_id(&mut self, bound: SocketAddr) {
+    /// Returns the node's ID, given the address that the peer port is bound to.
+    pub(crate) fn node_id(&self, bound: SocketAddr) -> NodeId {
         let advertised = self.node.advertise_peer.clone();
         let peer = advertised.unwrap_or_else(|| bound.to_string());
-        self.node.id = self.id.clone().unwrap_or_else(|| default_id(&peer));
+        self.id.clone().unwrap_or_else(|| default_id(&peer))
     }
 }
 

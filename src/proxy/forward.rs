@@ -16,7 +16,6 @@ use hyper::body::{Body as _, Incoming};
 use hyper::header::{CONNECTION, UPGRADE};
 use hyper::{Request, Response, StatusCode};
 use ringpost_base::id::NodeId;
-use ringpost_base::metrics::gauges::Gauges;
 use ringpost_base::util::lock::locked;
 use ringpost_cluster::ring::view::{Member, PeerId, View};
 use ringpost_net::runtime::controls::ProcessControls;
@@ -55,7 +54,6 @@ pub struct Forwarder {
     pub capacity: Arc<Capacity>,
     pub errors: ErrorLog,
     pub controls: Box<dyn ProcessControls>,
-    pub gauges: Arc<Gauges>,
     pub tasks: Tasks,
     pub slow_app_log: Mutex<LogThrottle>,
 }
@@ -127,7 +125,7 @@ impl Forwarder {
         attempt: impl Fn(Arc<View>, NodeId, Option<NodeId>) -> F,
     ) -> Result<T, Error> {
         let started = Instant::now();
-        let mut search = Search::new(&self.config.node.id, self.config.timing.handoff_delay);
+        let mut search = Search::new(&self.cluster.me, self.config.timing.handoff_delay);
         let mut stopped = std::pin::pin!(async {
             self.cluster.until(is_stopping).await;
             sleep(GRACE).await;
@@ -182,7 +180,7 @@ impl Forwarder {
     /// Offers a request to one member, which may be this node.
     pub async fn offer(&self, member: &Member, offer: Offer) -> Result<Route, Refusal> {
         let usage = offer.usage;
-        if member.id != self.config.node.id {
+        if member.id != self.cluster.me {
             let slot = self.reserve(usage, Some(&member.id))?;
             let lease = Lease::new(&self.cluster, Some(member.into()), None, slot);
             // A local request should not pay for the size of this future.
@@ -223,7 +221,7 @@ impl Forwarder {
     }
 
     fn admit(&self, offer: &Offer) -> Result<Option<Hold>, Refusal> {
-        let (holder, me) = (&self.cluster.holder, &self.config.node.id);
+        let (holder, me) = (&self.cluster.holder, &self.cluster.me);
         match &offer.target {
             Target::Key(key) => holder.accept(*key, offer.referrer.as_ref()).map(Some),
             Target::Node(id) if id != me => Err(is_down()),
@@ -354,7 +352,7 @@ impl Forwarder {
     /// Returns the node whose app a lease leads to.
     fn destination<'a>(&'a self, lease: &'a Lease) -> &'a NodeId {
         let peer = lease.peer.as_ref().map(|peer| &peer.node);
-        peer.unwrap_or(&self.config.node.id)
+        peer.unwrap_or(&self.cluster.me)
     }
 
     fn cause(&self, lease: &Lease, reason: impl Display) -> Cause {
@@ -474,7 +472,7 @@ impl Forwarder {
                 && tunnel.is_server_behind()
                 && let Some(count) = locked(&self.slow_app_log).allow()
             {
-                tracing::warn!(node = %self.config.node.id, count,
+                tracing::warn!(node = %self.cluster.me, count,
                     "the app did not close a WebSocket within 5 s, so it may still be using a key \
                      that is moving");
             }

@@ -1,30 +1,9 @@
 //! The metrics of `ringpost proxy`. `deploy/prometheus/proxy-alerts.yml` has alerts on them.
 
-use ringpost_base::metrics::counters::Counter;
 use ringpost_base::metrics::exposition::Exposition;
-use ringpost_base::metrics::gauges::Gauge;
 use ringpost_base::metrics::histogram::Histogram;
+use ringpost_base::metrics::values::{Counter, Gauge};
 use ringpost_base::readings;
-
-/// The [`Counters`](ringpost_base::metrics::counters::Counters) that a proxy node shares with
-/// `ringpost serve`.
-pub const SHARED_COUNTERS: [&str; 15] = [
-    "accept_errors",
-    "admin_connections_over_limit",
-    "admin_tls_errors",
-    "api_unauthorized",
-    "connection_panics",
-    "connections",
-    "connections_over_address_limit",
-    "connections_over_limit",
-    "gossip_dropped",
-    "handshakes_over_rate",
-    "key_reload_errors",
-    "key_reloads",
-    "peer_tls_errors",
-    "peers_refused",
-    "tls_errors",
-];
 
 readings! {
     /// What a proxy node counts as it forwards.
@@ -61,8 +40,6 @@ readings! {
         gauge proxy_app_up: bool,
         /// Number of keys that this node holds, including idle ones.
         gauge proxy_holds: usize,
-        /// Number of key, secret and certificate files that have changed and are now invalid.
-        gauge key_files_unusable: usize,
         /// Total number of log lines dropped because standard error was blocked or closed.
         counter log_lines_dropped: u64,
     }

@@ -7,11 +7,11 @@ use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use ringpost_base::config::{Config, ConfigError};
+use ringpost_base::config::{ConfigError, NodeConfig};
 use ringpost_base::error::RunError;
-use ringpost_base::id::Generation;
+use ringpost_base::id::{Generation, NodeId};
 use ringpost_cluster::membership::Input;
-use ringpost_cluster::ring::view::{AppState, Member, Standing};
+use ringpost_cluster::ring::view::{Member, Standing};
 use ringpost_net::credentials::{self, ApiKeys, Files, PeerTls, Reloadable, ServerTls};
 use ringpost_net::listen::addresses::{BindError, BoundSocket, Ready};
 use ringpost_net::peer::{self, Command, GossipDriver, PeerGate};
@@ -37,6 +37,7 @@ use crate::ports::admin::AdminPort;
 use crate::ports::client::ClientPort;
 use crate::ports::listener::{Listener, Port};
 use crate::ports::peer::PeerPort;
+use crate::rules::mode::{AppState, MODE, POLICY};
 use crate::rules::target::is_stopping;
 use crate::tunnel::GRACE;
 
@@ -71,24 +72,31 @@ pub struct ProxyNode {
 
 impl ProxyNode {
     /// Validates the configuration and the files that it refers to, without binding any address.
-    pub fn check(config: &mut ProxyConfig) -> Result<(), ConfigError> {
+    /// Returns the node's ID.
+    pub fn check(config: &ProxyConfig) -> Result<NodeId, ConfigError> {
         config.check()?;
-        config.resolve_id(config.node.peer_listen);
-        Trust::load(&config.node).map(drop)
+        let id = config.node_id(config.node.peer_listen);
+        Trust::load(&id, &config.node).map(|_| id)
     }
 
     /// Starts a node. When this returns, it is listening, but may not have joined its cluster.
     pub fn start(
-        mut config: ProxyConfig,
+        config: ProxyConfig,
         controls: impl ProcessControls + 'static,
     ) -> Result<Self, StartError> {
         config.check()?;
         let clients = BoundSocket::new("listen", config.node.listen)?;
         let peers = BoundSocket::new("peer-listen", config.node.peer_listen)?;
         let admin = BoundSocket::new("admin-listen", config.node.admin_listen)?;
-        config.resolve_id(peers.address);
-        let ready = Ready::new(&config.node, clients.address, peers.address, admin.address);
-        let trust = Trust::load(&config.node)?;
+        let id = config.node_id(peers.address);
+        let ready = Ready::new(
+            id.clone(),
+            &config.node,
+            clients.address,
+            peers.address,
+            admin.address,
+        );
+        let trust = Trust::load(&id, &config.node)?;
         let halt = CancellationToken::new();
         let network = Threads::start("ringpost-net", config.node.network_threads(), &halt)?;
         let control = Threads::start("ringpost-gossip", 1, &halt)?;
@@ -98,28 +106,34 @@ impl ProxyNode {
 
         let generation = Generation(SystemClock.unix_ms());
         let me = Member {
-            app: Some(AppState::Down),
+            weight: config.node.weight,
+            metadata: AppState::Down.into(),
             standing: Standing::NONE,
-            ..peer::local_member(&config.node, &ready, generation)
+            ..Member::new(id.clone(), generation, &ready.peer, &ready.url)
         };
-        let membership = peer::membership(&config.node, me);
+        let membership = peer::membership(&config.node, MODE, me).with_policy(POLICY);
         let cluster = Arc::new(Cluster::new(&config, membership.view()));
-        let gate = PeerGate::new(&config.node, trust.peers, Arc::clone(&cluster) as _);
+        let gate = PeerGate::new(
+            id.clone(),
+            &config.node,
+            MODE,
+            trust.peers,
+            Arc::clone(&cluster) as _,
+        );
         let gate = Arc::new(gate);
         let driver = GossipDriver::new(membership, config.node.seeds.clone(), Arc::clone(&gate));
-        let counters = Arc::clone(&cluster.counters);
-        let supervisor = Arc::new(Supervisor::new(ready.id.clone(), counters, halt));
+        let metrics = Arc::clone(&cluster.shared_metrics);
+        let supervisor = Arc::new(Supervisor::new(id.clone(), metrics, halt));
         let tasks = Tasks::supervised(&supervisor);
         let app_needs_ports = matches!(config.upstream, AppAddress::Tcp(_));
         let forwarder = Arc::new(Forwarder {
-            errors: ErrorLog::new(ready.id.clone(), Arc::clone(&cluster.metrics)),
+            errors: ErrorLog::new(id, Arc::clone(&cluster.metrics)),
             app: App::new(config.upstream.clone()),
             capacity: Capacity::new(open_files_max(), local_ports::count(), app_needs_ports),
             config,
             cluster,
             peers: Arc::new(Peers::new(Arc::clone(&gate))),
             controls: Box::new(controls),
-            gauges: Arc::default(),
             slow_app_log: Mutex::default(),
             tasks: tasks.clone(),
         });
@@ -169,7 +183,7 @@ impl ProxyNode {
             peer,
             admin,
         } = &node.ready;
-        let Config { cluster, seeds, .. } = &node.forwarder.config.node;
+        let NodeConfig { cluster, seeds, .. } = &node.forwarder.config.node;
         tracing::info!(node = %id, url, peer, admin, cluster, seeds = seeds.join(","), "started");
         Ok(node)
     }
@@ -190,7 +204,6 @@ impl ProxyNode {
                 cluster,
                 app,
                 peers,
-                gauges,
                 ..
             } = &*forwarder;
             tokio::join!(
@@ -199,7 +212,7 @@ impl ProxyNode {
                 cluster.join(config, &gossip),
                 app.expire(),
                 peers.expire(),
-                files.follow(&cluster.counters, gauges, reloads, async || {}),
+                files.follow(&cluster.shared_metrics, reloads, async |_| {}),
             );
         });
     }
@@ -274,11 +287,11 @@ struct Trust {
 }
 
 impl Trust {
-    fn load(config: &Config) -> Result<Self, ConfigError> {
+    fn load(id: &NodeId, config: &NodeConfig) -> Result<Self, ConfigError> {
         const PROTOCOLS: &[&[u8]] = &[b"http/1.1"];
         let mut files = Files::default();
         let has_peer_tls = config.peers.is_enabled();
-        let peers = has_peer_tls.then(|| credentials::peers::load(config, &mut files));
+        let peers = has_peer_tls.then(|| credentials::peers::load(id, config, &mut files));
         let tls = [("tls-cert", &config.tls_cert), ("tls-key", &config.tls_key)];
         let admin_cert = ("admin-tls-cert", &config.admin_tls_cert);
         let admin_tls = [admin_cert, ("admin-tls-key", &config.admin_tls_key)];

@@ -15,8 +15,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use ringpost_base::config::Config;
 use ringpost_base::id::NodeId;
+use ringpost_common::config::Config;
 use serde_json::Value;
 
 use super::node::{Node, Signal};

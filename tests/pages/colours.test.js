@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { it } from "node:test";
 
 import * as dashboard from "../../src/serve/admin/page/dom.js";
-import * as demo from "../../src/cli/demo/page/dom.js";
+import * as demo from "../../src/cli/serve/demo/page/dom.js";
 
 /**
  * Returns the hue that `tint` assigns to a node.

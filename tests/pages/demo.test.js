@@ -8,7 +8,7 @@ import { withoutBrowser } from "../../clients/js/test/support/platform.js";
 import { until } from "../../clients/js/test/support/wait.js";
 import { artefact, Demo, pane } from "./support/demo.js";
 
-const ANSWER = readFileSync(new URL("../../src/cli/demo/answer.txt", import.meta.url), "utf8").trimEnd();
+const ANSWER = readFileSync(new URL("../../src/cli/serve/demo/answer.txt", import.meta.url), "utf8").trimEnd();
 const ASSISTED = "ticket:44";
 const PRIVATE = "ticket:41";
 

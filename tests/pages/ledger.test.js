@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { it } from "node:test";
 
-import { ChatTracker, Ledger, LOST_MS } from "../../src/cli/demo/page/ledger.js";
+import { ChatTracker, Ledger, LOST_MS } from "../../src/cli/serve/demo/page/ledger.js";
 
 const alwaysConnected = () => 0;
 

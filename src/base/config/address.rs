@@ -70,7 +70,11 @@ pub fn client_url(text: &str) -> Result<(), AddressError> {
 }
 
 /// Validates a URL whose scheme must be `scheme` or its TLS variant, such as `http` or `https`.
-pub(super) fn url(text: &str, scheme: &'static str) -> Result<(), AddressError> {
+///
+/// # Errors
+///
+/// Returns an error if the URL is malformed.
+pub fn url(text: &str, scheme: &'static str) -> Result<(), AddressError> {
     let rest = text.strip_prefix(scheme).unwrap_or_default();
     let reason = match text.parse::<Uri>() {
         _ if !rest.starts_with("://") && !rest.starts_with("s://") => {

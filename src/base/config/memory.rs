@@ -4,7 +4,7 @@ use std::fs::read_to_string;
 use std::path::Path;
 
 /// The memory to budget per connection. An idle TLS connection uses 10 KiB in the process and 4 KB
-/// in the kernel, which also counts toward a container's limit. The rest covers its rooms and I/O
+/// in the kernel, which also counts toward a container's limit. The rest covers its state and I/O
 /// buffers.
 const CONNECTION_BYTES: u64 = 16 * 1024;
 
@@ -34,17 +34,12 @@ fn physical_memory() -> Option<u64> {
 
 /// Returns the memory available to this process in bytes: its cgroup limit if it has one, or else
 /// the machine's total memory.
-pub(super) fn usable() -> Option<u64> {
+pub fn usable() -> Option<u64> {
     limit().or_else(physical_memory)
 }
 
-/// Returns the defaults for a memory limit of `limit` bytes, as pairs of TOML key and value.
-///
-/// Stored data is allotted half of the limit, and connections a quarter. The rest is headroom for
-/// in-flight messages and for replicas that the node takes over.
-pub fn defaults_within(limit: u64) -> [(&'static str, u64); 2] {
-    [
-        ("max_node_inbox_bytes", limit / 2),
-        ("max_connections", limit / 4 / CONNECTION_BYTES),
-    ]
+/// Returns the default `--max-connections` for a memory limit of `limit` bytes, a quarter of which
+/// is allotted to connections.
+pub fn connections_within(limit: u64) -> u64 {
+    limit / 4 / CONNECTION_BYTES
 }

@@ -1,109 +1,20 @@
 //! Value types and parsers for settings. Flags, environment variables and the TOML file all share
 //! the same syntax.
 
+#![expect(
+    clippy::missing_errors_doc,
+    reason = "a parser fails on what it does not describe"
+)]
+
 use std::io::Read as _;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::str::FromStr;
 use std::time::Duration;
 
-use clap::ValueEnum;
 use ipnet::IpNet;
 
 use crate::id::{InvalidId, NodeId, ZoneName};
-
-/// When writes are synced to disk.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum DiskSync {
-    /// Before they are acknowledged.
-    Always,
-    /// In the background, within the given interval.
-    Within(Duration),
-}
-
-/// The minimum number of replicas that must store a message before it is accepted.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum MinCopies {
-    /// Two in a cluster of three or more nodes, and one otherwise.
-    Auto,
-    /// A fixed number, regardless of the cluster's size.
-    Fixed(u8),
-}
-
-impl MinCopies {
-    /// Returns the effective minimum for a cluster of `known` members (live or absent) with a
-    /// replication factor of `replicas`.
-    pub fn effective(self, known: usize, replicas: usize) -> usize {
-        match self {
-            // In a two-node cluster, there is no spare node to replace a missing replica.
-            Self::Auto if known < 3 => 1,
-            Self::Auto => replicas.min(2),
-            Self::Fixed(copies) => copies.into(),
-        }
-    }
-}
-
-/// A type of webhook event.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum WebhookEvent {
-    /// A session was established.
-    Connected,
-    /// An established session ended.
-    Disconnected,
-    /// A message was rejected because the recipient's inbox was full.
-    InboxFull,
-    /// A node failed, which ended all of its sessions.
-    NodeDown,
-    /// A user did not read a message in time.
-    Unread,
-    /// A message was accepted.
-    Message,
-    /// A message was edited, deleted, completed or canceled, or timed out.
-    Changed,
-    /// A reaction was added or removed.
-    Reacted,
-    /// A member was added, updated or removed.
-    Member,
-    /// A member's read position advanced.
-    Read,
-    /// All messages in a stream, or from a sender, were removed.
-    Removed,
-    /// Events were dropped. This type cannot be disabled.
-    Gap,
-}
-
-impl WebhookEvent {
-    /// Returns the name used in `--webhook-events` and in webhook payloads.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Connected => "connected",
-            Self::Disconnected => "disconnected",
-            Self::InboxFull => "inbox_full",
-            Self::NodeDown => "node_down",
-            Self::Unread => "unread",
-            Self::Message => "message",
-            Self::Changed => "changed",
-            Self::Reacted => "reacted",
-            Self::Member => "member",
-            Self::Read => "read",
-            Self::Removed => "removed",
-            Self::Gap => "gap",
-        }
-    }
-}
-
-impl FromStr for WebhookEvent {
-    type Err = &'static str;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let mut events = Self::value_variants().iter().copied();
-        let event = events.find(|event| event.as_str() == text);
-        event.ok_or(
-            "valid events are connected, disconnected, inbox_full, node_down, unread, message, \
-             changed, reacted, member, read and removed",
-        )
-    }
-}
 
 /// An error parsing a setting's value. The message describes the expected format.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -115,12 +26,6 @@ pub enum ValueError {
          number of seconds"
     )]
     Duration,
-    /// The value is not valid for `--sync`.
-    #[error("it must be always, or a time of 10ms to 60s")]
-    Sync,
-    /// The value is not valid for `--min-copies`.
-    #[error("it must be auto, or a number from 1 to --replicas")]
-    MinCopies,
     /// The value is not a non-negative integer.
     #[error("it must be a whole number, 0 or more")]
     Number,
@@ -174,7 +79,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, ValueError> {
 }
 
 /// Formats a duration for [`parse_duration`], using the largest unit that divides it evenly.
-pub(super) fn duration_text(time: Duration) -> String {
+pub fn duration_text(time: Duration) -> String {
     const UNITS_MS: [(&str, u128); 5] = [
         ("d", 86_400_000),
         ("h", 3_600_000),
@@ -217,39 +122,21 @@ pub fn read_file(path: &Path, bytes_max: u64) -> Result<Vec<u8>, FileError> {
     }
 }
 
-/// Parses `--sync`: `always` or a duration.
-pub(super) fn sync(text: &str) -> Result<DiskSync, ValueError> {
-    match parse_duration(text) {
-        _ if text == "always" => Ok(DiskSync::Always),
-        Ok(time) if (10..=60_000).contains(&millis(time)) => Ok(DiskSync::Within(time)),
-        _ => Err(ValueError::Sync),
-    }
-}
-
-/// Parses `--min-copies`: `auto` or a number.
-pub(super) fn min_copies(text: &str) -> Result<MinCopies, ValueError> {
-    match text.parse() {
-        _ if text == "auto" => Ok(MinCopies::Auto),
-        Ok(copies) => Ok(MinCopies::Fixed(copies)),
-        Err(_) => Err(ValueError::MinCopies),
-    }
-}
-
 /// Parses a non-negative integer that fits in `T`.
-pub(super) fn number<T: TryFrom<u64>>(text: &str) -> Result<T, ValueError> {
+pub fn number<T: TryFrom<u64>>(text: &str) -> Result<T, ValueError> {
     let number: u64 = text.parse().map_err(|_| ValueError::Number)?;
     let bits = 8 * size_of::<T>();
     T::try_from(number).map_err(|_| ValueError::TooLarge(bits))
 }
 
 /// Parses a node ID.
-pub(super) fn node_id(text: &str) -> Result<NodeId, ValueError> {
+pub fn node_id(text: &str) -> Result<NodeId, ValueError> {
     NodeId::new(text).map_err(ValueError::NodeId)
 }
 
 /// Parses a zone name. An empty string, which Kubernetes passes for a missing pod label, means no
 /// zone.
-pub(super) fn zone(text: &str) -> Result<Option<ZoneName>, ValueError> {
+pub fn zone(text: &str) -> Result<Option<ZoneName>, ValueError> {
     if text.is_empty() {
         return Ok(None);
     }
@@ -257,7 +144,7 @@ pub(super) fn zone(text: &str) -> Result<Option<ZoneName>, ValueError> {
 }
 
 /// Parses `IP:PORT`. Host names are not accepted.
-pub(super) fn socket_address(text: &str) -> Result<SocketAddr, ValueError> {
+pub fn socket_address(text: &str) -> Result<SocketAddr, ValueError> {
     text.parse().map_err(|_| ValueError::SocketAddress)
 }
 
@@ -274,12 +161,12 @@ pub fn parts(text: &str) -> Vec<&str> {
 }
 
 /// Parses a list. See [`parts`] for the syntax.
-pub(super) fn list<T: FromStr>(text: &str) -> Result<Vec<T>, T::Err> {
+pub fn list<T: FromStr>(text: &str) -> Result<Vec<T>, T::Err> {
     parts(text).into_iter().map(str::parse).collect()
 }
 
 /// Parses a list of networks. A bare IP address is treated as a single-host network.
-pub(super) fn networks(text: &str) -> Result<Vec<IpNet>, ValueError> {
+pub fn networks(text: &str) -> Result<Vec<IpNet>, ValueError> {
     let network = |text: &str| {
         let network = text.parse().or_else(|_| text.parse().map(IpAddr::into));
         network.map_err(|_| ValueError::Network(text.to_owned()))
@@ -302,12 +189,5 @@ mod tests {
         assert_eq!(zone("").unwrap(), None);
         assert_eq!(zone("eu-1a").unwrap(), ZoneName::new("eu-1a").ok());
         assert!(zone(" ").is_err());
-    }
-
-    #[test]
-    fn webhook_events_are_parsed_from_their_names() {
-        for name in ["connected", "disconnected", "unread", "inbox_full"] {
-            assert_eq!(name.parse().map(WebhookEvent::as_str), Ok(name));
-        }
     }
 }

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use crate::config::Config;
+use crate::config::NodeConfig;
 use crate::util::map::Map;
 use crate::util::networks::{address_key, is_in};
 use ipnet::IpNet;
@@ -75,8 +75,8 @@ pub enum Limit {
 
 impl Admission {
     /// Creates the admission state for a node with no connections.
-    pub fn new(config: &Config) -> Self {
-        let limits = &config.limits;
+    pub fn new(config: &NodeConfig) -> Self {
+        let limits = &config.connections;
         let rate = limits.handshake_rate;
         let burst = limits.handshake_burst;
         Self {

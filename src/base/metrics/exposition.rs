@@ -63,12 +63,7 @@ impl Exposition {
     }
 
     /// Like [`Self::counter`], but adds one series per label. `series` must not be empty.
-    pub(super) fn counters(
-        &mut self,
-        name: &str,
-        help: &str,
-        series: impl Iterator<Item = (Label, u64)>,
-    ) {
+    pub fn counters(&mut self, name: &str, help: &str, series: impl Iterator<Item = (Label, u64)>) {
         let name = format!("{name}_total");
         let series = series.filter_map(|(label, count)| {
             let value = count.value()?;
@@ -112,18 +107,18 @@ impl Exposition {
     }
 
     /// Returns the sum of all series of a counter or gauge, or 0 if the metric is absent.
-    pub(super) fn value(&self, name: &str) -> f64 {
+    pub fn value(&self, name: &str) -> f64 {
         self.values(name).map(|(_, value)| value).sum()
     }
 
     /// Iterates over the label value and sample of each series of a counter or gauge.
-    pub(super) fn values(&self, name: &str) -> impl Iterator<Item = (&'static str, f64)> {
+    pub fn values(&self, name: &str) -> impl Iterator<Item = (&'static str, f64)> {
         self.values.get(name).into_iter().flatten().copied()
     }
 
     /// Returns a histogram's non-cumulative bucket counts, either for the series with the given
     /// label value or summed across all series.
-    pub(super) fn buckets(&self, name: &str, label: Option<&str>) -> [f64; BOUNDS.len() + 1] {
+    pub fn buckets(&self, name: &str, label: Option<&str>) -> [f64; BOUNDS.len() + 1] {
         let mut counts = [0.0; BOUNDS.len() + 1];
         for (series_label, series) in self.series(name) {
             if label.is_some_and(|label| label != series_label) {
@@ -254,8 +249,7 @@ impl<T: Sample> Sample for Option<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::metrics::counters::Counters;
-    use crate::metrics::readings::ProcessReadings;
+    use crate::metrics::shared::{ProcessReadings, SharedMetrics};
 
     fn assert_contains_lines(exposition: Exposition, lines: &[&str]) -> String {
         let text = exposition.finish();
@@ -293,7 +287,7 @@ mod tests {
 
     #[test]
     fn declarations_determine_name_help_and_type() {
-        let counters = Counters::default();
+        let counters = SharedMetrics::default();
         let mut exposition = Exposition::new();
         counters.connections.inc_by(12_345_678_901);
         counters.expose(&mut exposition);

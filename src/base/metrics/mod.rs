@@ -1,22 +1,35 @@
-//! Prometheus metrics, and the alerts and short-term history that are built on them.
+//! The building blocks of Prometheus metrics, and the metrics that every kind of node has.
 //!
-//! Each metric is declared once, and its doc comment becomes both its help text and its entry in
-//! the metrics reference. To add one, choose a module by how the value is obtained, and then run
-//! `just generate`:
-//!
-//! - [`counters`] are incremented where an event occurs.
-//! - [`gauges`] are kept up to date by the component that owns the value.
-//! - [`readings`] are computed on each scrape.
-//! - [`timings`] are latency histograms.
-//!
-//! [`exposition`] collects all of these for a scrape, and [`history`] samples them for the built-in
-//! dashboard.
+//! Each crate declares its own metrics with [`readings!`](crate::readings), and adds them to an
+//! [`Exposition`](exposition::Exposition) on each scrape.
 
-mod alerts;
-pub mod counters;
 pub mod exposition;
-pub mod gauges;
 pub mod histogram;
-pub mod history;
-pub mod readings;
-pub mod timings;
+pub mod shared;
+pub mod values;
+
+/// Declares a struct with one field per `gauge` or `counter`. Each metric is named after its field,
+/// with the given prefix, and uses the field's doc comment as its help text.
+#[macro_export]
+macro_rules! readings {
+    ($(#[$about:meta])* $readings:ident with prefix $prefix:literal {
+        $($(#[doc = $help:literal])+ $kind:ident $name:ident: $type:ty,)*
+    }) => {
+        $(#[$about])*
+        #[derive(Debug, Default)]
+        pub struct $readings {
+            $($(#[doc = $help])+ pub $name: $type,)*
+        }
+
+        impl $readings {
+            /// Adds every metric that has a value to `exposition`.
+            pub fn expose(&self, exposition: &mut $crate::metrics::exposition::Exposition) {
+                $(exposition.$kind(
+                    concat!($prefix, stringify!($name)),
+                    concat!($($help),+),
+                    &self.$name,
+                );)*
+            }
+        }
+    };
+}

@@ -6,10 +6,12 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 use proptest::test_runner::FileFailurePersistence::SourceParallel;
-use ringpost::config::{InboxConfig, Shares, parse_duration};
+use ringpost::config::{InboxConfig, Shares};
 use ringpost::{Config, Node};
+use ringpost_base::config::parse_duration;
 
 use super::*;
+use crate::cli::serve::command::Command::Serve;
 
 /// Name prefix of the temporary configuration files.
 const FILE_PREFIX: &str = "ringpost-settings-";
@@ -25,7 +27,7 @@ fn load(line: &str, toml: &str) -> Result<(Config, Settings), Failure> {
     let words = words.into_iter().chain(line.split_whitespace());
     let read = Settings::read(words.map(OsString::from), None);
     std::fs::remove_file(&file).unwrap();
-    let (Cli::Serve(args), settings) = read? else {
+    let (Cli::Serve(Serve(args)), settings) = read? else {
         panic!("the subcommand is not serve");
     };
     let load = Node::check(&args.node);
@@ -52,11 +54,11 @@ fn the_memory_limit_only_changes_defaults() {
     let within_2_gib = |flags: &str| {
         let line = format!("ringpost serve {MINIMAL_FLAGS} {flags}");
         let words = line.split_whitespace().map(OsString::from);
-        let Ok((Cli::Serve(args), settings)) = Settings::read(words, Some(2 << 30)) else {
+        let Ok((Cli::Serve(Serve(args)), settings)) = Settings::read(words, Some(2 << 30)) else {
             panic!("{line} was rejected");
         };
         let inbox = args.node.inbox;
-        let limits = &args.node.limits;
+        let limits = &args.node.connections;
         let line = "max_connections = 32768  # the memory limit";
         (
             inbox.node_bytes_max,
@@ -249,8 +251,10 @@ fn the_printed_configuration_round_trips() {
 #[test]
 fn every_setting_has_a_flag_and_an_environment_variable() {
     let cli = Cli::command();
-    let commands = NODE_COMMANDS.map(|name| cli.find_subcommand(name).unwrap());
-    for argument in commands.into_iter().flat_map(Command::get_arguments) {
+    let commands = NODE_COMMANDS
+        .iter()
+        .map(|it| cli.find_subcommand(it.name).unwrap());
+    for argument in commands.flat_map(Command::get_arguments) {
         let key = argument.get_id().as_str();
         assert_eq!(argument.get_long(), Some(&*key.replace('_', "-")));
         let has_variable = argument.get_env() == Some(variable(key).as_ref());
@@ -280,7 +284,7 @@ fn warns_about_misspelled_variables_with_a_suggestion() {
         ("RINGPOST_JWT_SECRET", "RINGPOST_JWT_SECRET_FILE?"),
         ("RINGPOST_API_KEYS", "RINGPOST_API_KEYS_FILE?"),
     ] {
-        let warnings = unknown_variables([name.into()]);
+        let warnings = Settings::default().unknown_variables([name.into()]);
         assert_eq!(warnings.len(), 1, "{name}: {warnings:?}");
         assert!(
             warnings[0].contains(name) && warnings[0].contains(suggestion),
@@ -296,7 +300,6 @@ fn does_not_warn_about_known_or_kubernetes_variables() {
         "RINGPOST_CONFIG",
         "RINGPOST_TOKEN",
         "RINGPOST_API_KEY_FILE",
-        "RINGPOST_BIN",
         "RINGPOST_SERVICE_HOST",
         "RINGPOST_SERVICE_PORT_CLIENTS",
         "RINGPOST_PORT",
@@ -305,7 +308,7 @@ fn does_not_warn_about_known_or_kubernetes_variables() {
         "PATH",
     ];
     assert_eq!(
-        unknown_variables(fine.map(OsString::from)),
+        Settings::default().unknown_variables(fine.map(OsString::from)),
         Vec::<String>::new()
     );
 }

@@ -11,8 +11,8 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-use crate::error::Failure;
 use crate::messages::Recipient;
+use crate::send_error::Failure;
 
 /// How long a hole is remembered after the last result for one of its appends. This exceeds the
 /// maximum timeout of an open message.

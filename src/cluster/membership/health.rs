@@ -443,14 +443,16 @@ mod tests {
         };
         assert!(is_excluded_after(|_| {}));
         assert!(!is_excluded_after(|members| members[1].draining = true));
-        assert!(!is_excluded_after(|members| members[1].replicas = 3));
+        assert!(!is_excluded_after(|members| members[1]
+            .metadata
+            .stable_min = 3));
         assert!(!is_excluded_after(
             |members| members[1].state = MemberState::Down
         ));
         assert!(!is_excluded_after(|members| {
             members[1].unstable = Some(Unstable::Flapping);
             for member in members {
-                member.replicas = 1;
+                member.metadata.stable_min = 1;
             }
         }));
     }

@@ -7,7 +7,6 @@
 //!    members to probe that member on its behalf.
 //! 2. If those probes fail too, the node marks the member as *suspect* and gossips the suspicion.
 //! 3. A member that is still up *refutes* the suspicion by gossiping a higher *incarnation number*.
-//!    This counter is unrelated to the incarnations in the partition map.
 //! 4. If no refutation arrives in time, the member is declared *down*.
 //!
 //! A *record* is what gossip carries about one member: its identity, incarnation number and state.
@@ -34,9 +33,6 @@
 //! - **Validation.** A member may be malicious, so records that would break other nodes or could
 //!   never be superseded are filtered out before foca sees them. So are records of other processes
 //!   with this node's ID, because foca would declare those down even if they are newer.
-//!
-//! Gossip only determines which nodes are up. The [partition map](crate::map) determines which
-//! nodes belong to the cluster.
 //!
 //! All times are monotonic [`Duration`]s since node startup.
 
@@ -75,7 +71,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 use self::health::{Health, WITNESSES};
 use self::latency::{ProbeId, RoundTrips};
 use self::reachability::Reachability;
-use crate::ring::view::{AppState, Disk, DiskState, Member, MemberState, Standing, View};
+use crate::ring::view::{Member, MemberState, Metadata, Standing, View};
 use crate::ring::{Partitions, Seed};
 
 pub use self::health::HealthFeedback;
@@ -505,16 +501,13 @@ pub enum Input {
     ExchangeResponse(Exchange),
     /// Leave the ring but remain a member.
     Drain {
-        /// Whether the clients have moved, so that the node also withdraws from its partition
-        /// entries.
+        /// See [`Member::leaving`].
         is_leaving: bool,
-        /// Whether the node is expected to return with its data directory.
+        /// See [`Member::restarts`].
         restarts: bool,
     },
-    /// The state of this node's disk.
-    Disk(DiskState),
-    /// The health of the app behind this proxy node.
-    App(AppState),
+    /// Replace this node's metadata.
+    Advertise(Metadata),
     /// The node has joined a serving node, or has started a ring.
     Serve,
     /// Leave the cluster. All later events are ignored.
@@ -559,6 +552,25 @@ pub struct Exchange {
     pub feedback: HealthFeedback,
 }
 
+/// The choices that membership leaves to its caller.
+#[derive(Debug, Clone, Copy)]
+pub struct Policy {
+    /// Whether a slow or flapping node asks to be left off the ring. Defaults to `true`.
+    pub reports_instability: bool,
+    /// Whether a node that has yet to join exits when a newer process with its ID calls it. By
+    /// default, it concludes that the clock has gone backward, and supersedes that process.
+    pub yields_before_joining: bool,
+}
+
+impl Default for Policy {
+    fn default() -> Self {
+        Self {
+            reports_instability: true,
+            yields_before_joining: false,
+        }
+    }
+}
+
 /// The membership state machine of one node. `C` is the codec for foca's packets.
 ///
 /// The caller passes events to [`Self::handle`], calls [`Self::on_timeout`] at
@@ -567,6 +579,7 @@ pub struct Membership<C: foca::Codec<Identity>> {
     foca: Foca<Identity, FilteringCodec<C>, StdRng, NoCustomBroadcast>,
     record_filter: Arc<Mutex<RecordFilter>>,
     runtime: FocaRuntime,
+    policy: Policy,
     rng: StdRng,
     round_trips: RoundTrips,
     /// `None` if the node started out as reached, and so never needs proof of it.
@@ -643,6 +656,7 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
             foca: Foca::new(identity, foca_config, rng, codec),
             record_filter,
             runtime: FocaRuntime::default(),
+            policy: Policy::default(),
             rng: StdRng::seed_from_u64(!random),
             round_trips: RoundTrips::default(),
             probe_timeout: config.probe_timeout,
@@ -667,6 +681,12 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         self
     }
 
+    /// Overrides the default policy. Must be called before the first input.
+    #[must_use]
+    pub fn with_policy(self, policy: Policy) -> Self {
+        Self { policy, ..self }
+    }
+
     /// Restricts members to the given networks. An empty list allows any address.
     #[must_use]
     pub fn with_networks(self, networks: Vec<IpNet>) -> Self {
@@ -689,8 +709,8 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
 
     /// Sets whether the node is still starting, which it is not by default.
     ///
-    /// The work of starting many nodes together is quadratic in their number, and much of it falls
-    /// on the coordinator. The others must leave it enough CPU if they share its machine, so they
+    /// The work of starting many nodes together is quadratic in their number, and can be very
+    /// uneven. Nodes that share a machine must leave the busiest one enough CPU, so they
     /// raise their [slowdown](Self::slowdown) at shorter round trips than a running node does.
     pub fn set_starting(&mut self, is_starting: bool) {
         self.is_starting = is_starting;
@@ -767,12 +787,11 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
                 own.leaving = is_leaving;
                 own.restarts = restarts;
             }),
-            Input::Disk(state) => {
-                if self.identity().disk.is_some_and(|disk| disk.state != state) {
-                    self.announce(|own| own.disk = Some(Disk { state }));
+            Input::Advertise(metadata) => {
+                if self.identity().metadata != metadata {
+                    self.announce(|own| own.metadata = metadata);
                 }
             }
-            Input::App(state) => self.announce(|own| own.app = Some(state)),
             Input::Serve => self.announce(|own| own.standing.is_serving = true),
             Input::Leave => {
                 let peers = self
@@ -887,8 +906,8 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         }
         let unstable = self.runtime.health.evaluate(now, &self.view);
         let own = self.foca.identity();
-        // A proxy has no data to protect from churn, so only its app's health takes it off the ring.
-        if own.unstable != unstable && own.app.is_none() && !own.draining && !self.left {
+        let may_report = self.policy.reports_instability && !own.draining && !self.left;
+        if may_report && own.unstable != unstable {
             self.announce(|own| own.unstable = unstable);
         }
     }
@@ -1009,8 +1028,7 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         }
         let by = record.id().generation;
         let peer = Arc::clone(&record.id().peer);
-        // Two proxies that are each other's only seed would otherwise both serve every key.
-        let is_rival = first_hand && own.app.is_some();
+        let is_rival = first_hand && self.policy.yields_before_joining;
         let is_predecessor =
             peer == own.peer || record.state() == State::Down || !self.accepted && !is_rival;
         // `by.next()` is `None` for the maximum generation. No clock produces that value, so it

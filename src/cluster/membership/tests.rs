@@ -67,14 +67,12 @@ pub fn node(id: &str, generation: u64) -> Identity {
         url: format!("ws://{id}:7001").into(),
         weight: 1,
         zone: None,
-        replicas: 2,
+        metadata: Metadata::default(),
         draining: false,
         leaving: false,
         restarts: false,
         unstable: None,
-        app: None,
         standing: Standing::FULL,
-        disk: None,
         state: MemberState::Alive,
     })
 }

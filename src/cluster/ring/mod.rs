@@ -14,7 +14,6 @@
 //!   Two nodes with equal digests agree on the placement of every key.
 //! - Zones never affect which node owns a partition.
 
-pub mod uneven;
 pub mod view;
 pub mod zones;
 
@@ -27,10 +26,8 @@ use std::hash::{BuildHasherDefault, Hasher};
 use std::ops::RangeInclusive;
 
 use hashring::HashRing;
-use ringpost_base::config::Config;
 use ringpost_base::id::{NodeId, ZoneName};
-use ringpost_base::rpc::checked;
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, de};
 use sha1::{Digest as _, Sha1};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
@@ -73,12 +70,6 @@ impl Partitions {
     /// The maximum for `--partitions`, 16,384. Decoders do not know the cluster's count, so they
     /// check against this one.
     pub const MAX: Self = Self(14);
-
-    /// Returns the partitions of a node, whose settings must have passed [`Config::check`].
-    #[expect(clippy::cast_possible_truncation, reason = "the logarithm is below 32")]
-    pub fn configured(config: &Config) -> Self {
-        Self(config.partitions.ilog2() as u8)
-    }
 
     /// Returns whether `partition` exists. Check a decoded ID before using it as an index.
     pub const fn contains(self, partition: PartitionId) -> bool {
@@ -125,8 +116,11 @@ pub struct PartitionId(pub u16);
 
 impl<'de> Deserialize<'de> for PartitionId {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let exists = |index: &u16| *index < Partitions::MAX.count();
-        checked(deserializer, "partition", exists).map(Self)
+        let partition = Self(u16::deserialize(deserializer)?);
+        let exists = Partitions::MAX.contains(partition);
+        exists
+            .then_some(partition)
+            .ok_or_else(|| de::Error::custom("invalid partition"))
     }
 }
 
@@ -203,7 +197,7 @@ impl Ring {
             .min(PREFERENCE_MAX);
         let zones = ZoneTable::new(&nodes);
         let mut lists = candidates(partitions, &points(seed, &nodes), &zones, len);
-        let owned = place_replicas(partitions, &nodes, &zones, &mut lists, len);
+        let owned = fill_slots(partitions, &nodes, &zones, &mut lists, len);
         Self {
             seed,
             partitions,
@@ -342,7 +336,7 @@ impl ZoneTable {
 ///
 /// Partitions choose in bit-reversed order. The last ones to choose are those that have to skip
 /// full nodes, and this order spreads them evenly around the circle.
-fn place_replicas(
+fn fill_slots(
     partitions: Partitions,
     nodes: &[RingNode],
     zones: &ZoneTable,

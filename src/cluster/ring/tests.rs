@@ -308,18 +308,6 @@ fn a_digest_is_16_lower_case_hex_digits() {
 }
 
 #[test]
-fn the_constants_match_the_default_and_the_maximum_of_the_setting() {
-    let mut config = Config::new(NodeId::new("n1").unwrap());
-    config.insecure_users = true;
-    assert_eq!(Partitions::configured(&config), Partitions::DEFAULT);
-    config.partitions = Partitions::MAX.count().into();
-    assert!(config.check().is_ok());
-    assert_eq!(Partitions::configured(&config), Partitions::MAX);
-    config.partitions *= 2;
-    assert!(config.check().is_err());
-}
-
-#[test]
 fn a_digest_depends_on_seed_ids_weights_zones_and_number_of_partitions() {
     let seed = Seed::for_cluster(CLUSTER);
     let large = Partitions(15);

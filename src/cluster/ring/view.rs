@@ -5,7 +5,6 @@ use std::sync::{Arc, LazyLock, OnceLock};
 use ringpost_base::config::address;
 use ringpost_base::id::{Generation, NodeId, ZoneName};
 
-use super::uneven::UnevenZones;
 use super::{PartitionId, Partitions, Ring, RingNode, Seed};
 
 /// A member's liveness, as seen by this node. A suspect member stays on the ring while it has time
@@ -28,21 +27,16 @@ pub struct Member {
     pub weight: u16,
     /// The node's `--zone`.
     pub zone: Option<ZoneName>,
-    /// The node's `--replicas`. The cluster uses the highest value among the live members.
-    pub replicas: u8,
     /// Whether the node is shutting down. It is still alive, but no longer on the ring.
     pub draining: bool,
-    /// Whether the node's clients have moved, so that it is withdrawing from its partition entries.
+    /// Whether the node's clients have moved, so that it is about to leave.
     pub leaving: bool,
-    /// Whether the node is draining but expected to return with its data directory.
+    /// Whether the node is draining but expected to return at the same address.
     pub restarts: bool,
     /// Why the node is asking to be left off the ring temporarily. [`View::is_excluded`] reports
     /// whether it actually is.
     pub unstable: Option<Unstable>,
-    /// The node's data directory, if it has one.
-    pub disk: Option<Disk>,
-    /// The health of the app behind the node, if it is a proxy.
-    pub app: Option<AppState>,
+    pub metadata: Metadata,
     pub standing: Standing,
     pub state: MemberState,
 }
@@ -69,16 +63,32 @@ impl Standing {
     };
 }
 
-/// The health of the app behind a proxy node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum AppState {
-    /// It passed its last check.
-    Passing,
-    /// It failed its last check, but has not been failing for long.
-    Failing,
-    /// It has not passed a check yet, or has failed for too long. The node is off the ring, unless
-    /// every app is down.
-    Down,
+/// What the mode that a node runs, `proxy` or `serve`, advertises about it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Metadata {
+    /// Whether the node can do an owner's work. An unfit node is off the ring, unless all are unfit.
+    pub is_fit: bool,
+    /// How many stable members must remain for the unstable ones to be left off the ring. The
+    /// highest value among the live members applies.
+    pub stable_min: u8,
+    /// At most [`Self::DATA_BYTES_MAX`] bytes that only the mode can read. Gossip does not validate
+    /// them.
+    pub data: Arc<[u8]>,
+}
+
+impl Metadata {
+    /// Keeps member records small, because every packet has at least two.
+    pub const DATA_BYTES_MAX: usize = 256;
+}
+
+impl Default for Metadata {
+    fn default() -> Self {
+        Self {
+            is_fit: true,
+            stable_min: 1,
+            data: Arc::default(),
+        }
+    }
 }
 
 /// Why a member should hold no partitions until it has been stable for a while.
@@ -100,41 +110,24 @@ impl Unstable {
     }
 }
 
-/// What a member is about to do, which determines what happens to its replicas.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Intent {
-    Stay,
-    /// Draining, and expected to return. Its replicas stay in sync while its clients move.
-    RestartSoon,
-    /// Like `RestartSoon`, but its clients have moved, so temporary replicas take over.
-    RestartNow,
-    /// Draining, and other nodes take over its replicas permanently.
-    Leave,
-    /// Unstable, so temporary replicas take over as if it were down.
-    Excluded,
-}
-
-impl Intent {
-    /// Returns true if the member is draining but expected to return.
-    pub fn is_restart(self) -> bool {
-        matches!(self, Self::RestartSoon | Self::RestartNow)
-    }
-
-    /// Returns true if commits should no longer wait for the member.
-    pub fn yields_to_temp_replicas(self) -> bool {
-        matches!(self, Self::RestartNow | Self::Excluded)
-    }
-}
-
 impl Member {
-    /// Returns what the node is about to do. For a node that is down, this is its last announced
-    /// intent.
-    pub fn intent(&self) -> Intent {
-        match (self.draining, self.restarts, self.leaving) {
-            (false, ..) => Intent::Stay,
-            (true, true, false) => Intent::RestartSoon,
-            (true, true, true) => Intent::RestartNow,
-            (true, false, _) => Intent::Leave,
+    /// Returns the first record of a process: alive, with full standing, weight 1 and no zone.
+    pub fn new(id: NodeId, generation: Generation, peer: &str, url: &str) -> Self {
+        Self {
+            id,
+            generation,
+            revision: 0,
+            peer: peer.into(),
+            url: url.into(),
+            weight: 1,
+            zone: None,
+            draining: false,
+            leaving: false,
+            restarts: false,
+            unstable: None,
+            metadata: Metadata::default(),
+            standing: Standing::FULL,
+            state: MemberState::Alive,
         }
     }
 
@@ -143,16 +136,9 @@ impl Member {
         self.state != MemberState::Down && !self.draining && self.standing == Standing::FULL
     }
 
-    /// Returns true if the node is eligible for the ring, and both its disk and its app work.
-    pub fn accepts_replicas(&self) -> bool {
-        self.is_eligible() && !self.rejects_replicas() && self.app != Some(AppState::Down)
-    }
-
-    /// Returns true if the node cannot acknowledge messages because its disk has failed under
-    /// `--sync always`.
-    pub fn rejects_replicas(&self) -> bool {
-        self.disk
-            .is_some_and(|disk| disk.state == DiskState::Rejecting)
+    /// Returns true if the node is up, has joined, is not draining, and is fit.
+    pub fn can_own(&self) -> bool {
+        self.is_eligible() && self.metadata.is_fit
     }
 }
 
@@ -170,23 +156,6 @@ impl From<&Member> for PeerId {
             generation: member.generation,
         }
     }
-}
-
-/// A member's data directory.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Disk {
-    pub state: DiskState,
-}
-
-/// Whether a member can write to its data directory.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum DiskState {
-    Working,
-    /// Writes are failing. The node keeps its replicas in memory.
-    Failed,
-    /// Writes are failing under `--sync always`. The node holds no replicas and only serves
-    /// sessions.
-    Rejecting,
 }
 
 /// A ring that is built on first use. Building takes milliseconds and views arrive in bursts, so
@@ -218,25 +187,28 @@ pub struct View {
 }
 
 /// Returns true if the unstable members can be left off the ring. The stable members must be a
-/// majority and be able to hold all replicas, or they would become overloaded in turn.
+/// majority and reach [`Metadata::stable_min`], or they would become overloaded in turn.
 fn can_exclude_unstable(members: &[Member]) -> bool {
     let live = members
         .iter()
         .filter(|member| member.state != MemberState::Down);
-    let replicas = live.map(|member| member.replicas).max().unwrap_or(1);
-    let eligible = || members.iter().filter(|member| member.accepts_replicas());
+    let stable_min = live
+        .map(|member| member.metadata.stable_min)
+        .max()
+        .unwrap_or(1);
+    let eligible = || members.iter().filter(|member| member.can_own());
     let stable = eligible()
         .filter(|member| member.unstable.is_none())
         .count();
-    stable >= usize::from(replicas) && 2 * stable > eligible().count()
+    stable >= usize::from(stable_min) && 2 * stable > eligible().count()
 }
 
 impl View {
     /// Creates the view of node `me`.
     ///
     /// The ring consists of the members that have joined, and are neither down nor draining. It
-    /// omits [excluded](Self::is_excluded) members. It also omits those that reject replicas or
-    /// whose app is down, unless that would leave none.
+    /// omits [excluded](Self::is_excluded) members. It also omits those that are not fit, unless
+    /// that would leave none.
     ///
     /// # Panics
     ///
@@ -245,11 +217,11 @@ impl View {
         members.sort_by(|a, b| a.id.cmp(&b.id));
         let mut member_indexes = Vec::new();
         let mut nodes = Vec::new();
-        let are_all_unfit = !members.iter().any(Member::accepts_replicas);
+        let are_all_unfit = !members.iter().any(Member::can_own);
         let excludes_unstable = can_exclude_unstable(&members);
         for (index, member) in members.iter().enumerate() {
             let is_left_off = excludes_unstable && member.unstable.is_some();
-            let is_fit = member.accepts_replicas() || are_all_unfit && member.is_eligible();
+            let is_fit = member.can_own() || are_all_unfit && member.is_eligible();
             if is_fit && !is_left_off {
                 member_indexes.push(index);
                 nodes.push(RingNode {
@@ -281,7 +253,7 @@ impl View {
     /// Returns true if `member` is off the ring only because it is unstable. It returns to the ring
     /// immediately if too few stable members remain.
     pub fn is_excluded(&self, member: &Member) -> bool {
-        self.excludes_unstable && member.unstable.is_some() && member.accepts_replicas()
+        self.excludes_unstable && member.unstable.is_some() && member.can_own()
     }
 
     /// Returns a view with a new member list. The ring is reused if its nodes are unchanged.
@@ -294,19 +266,19 @@ impl View {
         view
     }
 
-    /// Returns a user's desired owner, or `None` if the ring is empty.
+    /// Returns a key's desired owner, or `None` if the ring is empty.
     #[inline]
-    pub fn owner(&self, user: &str) -> Option<&Member> {
-        self.preference(user).next()
+    pub fn owner(&self, key: &str) -> Option<&Member> {
+        self.preference(key).next()
     }
 
-    /// Returns a user's desired owner, followed by its successors.
-    pub fn preference(&self, user: &str) -> impl Iterator<Item = &Member> {
-        let member_indexes = self.preference_indexes(self.partition(user));
+    /// Returns a key's desired owner, followed by its successors.
+    pub fn preference(&self, key: &str) -> impl Iterator<Item = &Member> {
+        let member_indexes = self.preference_indexes(self.partition(key));
         member_indexes.map(|index| &self.members[index])
     }
 
-    /// Returns the partition of a user ID or room name.
+    /// Returns the partition of a key.
     #[inline]
     pub fn partition(&self, name: &str) -> PartitionId {
         self.ring.partition(name.as_bytes())
@@ -352,12 +324,12 @@ impl View {
         self.member(&self.me)
     }
 
-    /// Checks whether the zones on the ring are unbalanced.
-    pub fn uneven_zones(&self) -> Option<UnevenZones> {
-        UnevenZones::check(&self.nodes)
+    /// Returns the nodes on the ring, sorted by ID, without building the ring.
+    pub fn ring_nodes(&self) -> &[RingNode] {
+        &self.nodes
     }
 
-    /// Returns the fraction of all users that a member should own, from 0 to 1.
+    /// Returns the fraction of all keys that a member should own, from 0 to 1.
     pub fn share(&self, id: &NodeId) -> f64 {
         let index = self.nodes.binary_search_by(|node| node.id.cmp(id));
         index.map_or(0.0, |index| self.ring.share(index))

@@ -28,7 +28,7 @@ pub(super) fn choose<N, Z: PartialEq>(
     is_full: impl Fn(&N) -> bool,
 ) {
     let (earlier, remaining) = order.split_at_mut(slot);
-    let replicas_in_zone = |node: &N| {
+    let slots_in_zone = |node: &N| {
         let zone = zone_of(node);
         earlier
             .iter()
@@ -40,7 +40,7 @@ pub(super) fn choose<N, Z: PartialEq>(
     // the others. Usually the first node costs nothing.
     let costs = remaining
         .iter()
-        .map(|node| (replicas_in_zone(node), is_full(node)));
+        .map(|node| (slots_in_zone(node), is_full(node)));
     let best = costs.clone().position(|cost| cost == (0, false));
     let best = best.or_else(|| Some(costs.enumerate().min_by_key(|(_, cost)| *cost)?.0));
     if let Some(best) = best {

@@ -1,7 +1,7 @@
 //! API keys, which authenticate backends and operators on the admin port.
 
 use ring::digest::{self, SHA256};
-use ringpost_base::config::Config;
+use ringpost_base::config::NodeConfig;
 
 use super::files::{Files, Loaded, SecretsError, secrets};
 
@@ -22,7 +22,7 @@ pub struct ApiKeys(Vec<(digest::Digest, KeyPermissions)>);
 
 impl ApiKeys {
     /// Loads `--api-keys-file`, or returns `None` if it is not set.
-    pub fn load(config: &Config, files: &mut Files) -> Option<Loaded<Self>> {
+    pub fn load(config: &NodeConfig, files: &mut Files) -> Option<Loaded<Self>> {
         let file = [("api-keys-file", config.api_keys.as_ref()?)];
         Some(files.load(file, |files| files[0].parse(Self::parse)))
     }

@@ -5,7 +5,7 @@
 
 use std::path::Path;
 
-use ringpost_base::config::{Config, ConfigError, read_file};
+use ringpost_base::config::{ConfigError, NodeConfig, read_file};
 use ringpost_base::tls::certificates;
 use rustls::pki_types::{CertificateDer, TrustAnchor, UnixTime};
 use webpki::{EndEntityCert, Error, KeyUsage};
@@ -13,7 +13,7 @@ use webpki::{EndEntityCert, Error, KeyUsage};
 /// Fails if a certificate is outside its validity period, or if `--peer-cert` does not chain to
 /// `--peer-ca`. Files that cannot be read are ignored here, because loading them fails at
 /// startup.
-pub fn check_certificates(config: &Config) -> Result<(), ConfigError> {
+pub fn check_certificates(config: &NodeConfig) -> Result<(), ConfigError> {
     for (key, path, ca) in [
         ("tls-cert", &config.tls_cert, None),
         ("admin-tls-cert", &config.admin_tls_cert, None),

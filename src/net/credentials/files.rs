@@ -11,16 +11,11 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use futures_util::future::join_all;
 use ringpost_base::config::{ConfigError, FileError, read_file};
-use ringpost_base::metrics::counters::Counters;
-use ringpost_base::metrics::gauges::Gauges;
+use ringpost_base::metrics::shared::SharedMetrics;
 use tokio::sync::watch;
 use tokio::time::MissedTickBehavior;
 
 use crate::runtime::supervisor::propagate_panic;
-
-/// The name of the access rules setting. When the rules change, every session's permissions are
-/// reevaluated.
-pub const RULES: &str = "access";
 
 /// A value that is replaced when its files change. Load it for each use instead of holding on to
 /// it.
@@ -100,17 +95,15 @@ impl Files {
     /// Polls the files and reloads the values that change. Each value is polled independently, so a
     /// blocked read does not delay the others.
     ///
-    /// A notification on `reloads` triggers an immediate check. `on_new_rules` runs whenever new
-    /// access rules take effect.
+    /// A notification on `reloads` triggers an immediate check. `on_reload` runs whenever a new
+    /// value takes effect, with the name of its first setting.
     pub async fn follow<F: Future<Output = ()>>(
         self,
-        counters: &Arc<Counters>,
-        gauges: &Arc<Gauges>,
+        metrics: &Arc<SharedMetrics>,
         reloads: watch::Receiver<()>,
-        on_new_rules: impl Fn() -> F,
+        on_reload: impl Fn(&'static str) -> F,
     ) {
-        let follow =
-            |files: FileGroup| files.follow(counters, gauges, reloads.clone(), &on_new_rules);
+        let follow = |files: FileGroup| files.follow(metrics, reloads.clone(), &on_reload);
         join_all(self.0.into_iter().map(follow)).await;
     }
 }
@@ -118,12 +111,10 @@ impl Files {
 impl FileGroup {
     async fn follow<F: Future<Output = ()>>(
         mut self,
-        counters: &Arc<Counters>,
-        gauges: &Arc<Gauges>,
+        metrics: &Arc<SharedMetrics>,
         mut reloads: watch::Receiver<()>,
-        on_new_rules: &impl Fn() -> F,
+        on_reload: &impl Fn(&'static str) -> F,
     ) {
-        let has_rules = self.seen.iter().any(|file| file.key == RULES);
         let mut ticks = tokio::time::interval(Duration::from_secs(2));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -131,19 +122,18 @@ impl FileGroup {
                 _ = ticks.tick() => false,
                 Ok(()) = reloads.changed() => true,
             };
-            let counters = Arc::clone(counters);
-            let gauges = Arc::clone(gauges);
+            let metrics = Arc::clone(metrics);
             // Reading files blocks, so move the group to a blocking thread and take it back after.
             let checked = tokio::task::spawn_blocking(move || {
-                let is_reloaded = self.check(&counters, &gauges, is_requested);
+                let is_reloaded = self.check(&metrics, is_requested);
                 (self, is_reloaded)
             });
             let Ok((files, is_reloaded)) = propagate_panic(checked.await) else {
                 return;
             };
             self = files;
-            if is_reloaded && has_rules {
-                on_new_rules().await;
+            if is_reloaded && let Some(file) = self.seen.first() {
+                on_reload(file.key).await;
             }
         }
     }
@@ -153,7 +143,7 @@ impl FileGroup {
     /// If a file is unreadable or invalid, the error is logged and counted once, and the old value
     /// stays in use as *stale*. The error is logged again if an operator requested the check
     /// (`is_requested`).
-    fn check(&mut self, counters: &Counters, gauges: &Gauges, is_requested: bool) -> bool {
+    fn check(&mut self, metrics: &SharedMetrics, is_requested: bool) -> bool {
         let read = self
             .seen
             .iter()
@@ -165,14 +155,14 @@ impl FileGroup {
         self.seen = read;
         let result = (self.reload)(&self.seen);
         let was_stale = std::mem::replace(&mut self.is_stale, result.is_err());
-        gauges
+        metrics
             .key_files_unusable
             .replace(was_stale.into(), self.is_stale.into());
         if let Err(error) = &result {
-            counters.key_reload_errors.inc();
+            metrics.key_reload_errors.inc();
             tracing::error!(%error, "a changed file cannot be used; its old content stays in use");
         } else {
-            counters.key_reloads.inc();
+            metrics.key_reloads.inc();
             let files = self.seen.iter().map(|file| &file.path);
             tracing::info!(files = ?files.collect::<Vec<_>>(), "changed files are in use");
         }
@@ -248,8 +238,7 @@ mod tests {
                 .load([("secret", path)], move |files| files[0].parse(count))
                 .unwrap();
         }
-        let counters = Counters::default();
-        let gauges = Gauges::default();
+        let metrics = SharedMetrics::default();
         let steps = [
             (0, SECRET),
             (0, "short"),
@@ -259,8 +248,8 @@ mod tests {
         ];
         let stale = steps.map(|(file, content)| {
             std::fs::write(&paths[file], content).unwrap();
-            files.0[file].check(&counters, &gauges, false);
-            gauges.key_files_unusable.get()
+            files.0[file].check(&metrics, false);
+            metrics.key_files_unusable.get()
         });
         std::fs::remove_dir_all(directory).unwrap();
         assert_eq!(stale, [0, 1, 1, 2, 1]);

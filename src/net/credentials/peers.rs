@@ -19,7 +19,7 @@ use rcgen::{
     BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose,
     PKCS_ED25519, SerialNumber,
 };
-use ringpost_base::config::{Config, ConfigError, PeerAuthConfig};
+use ringpost_base::config::{ConfigError, NodeConfig, PeerAuthConfig};
 use ringpost_base::id::NodeId;
 use ringpost_base::tls::{certificates, private_key};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -318,14 +318,14 @@ pub type PeerTls = Reloadable<Credentials>;
 ///
 /// If a CA or secret is later removed, all peer connections are closed, because any of them may
 /// have been verified with it. The nodes reconnect immediately.
-pub fn load(config: &Config, files: &mut Files) -> Loaded<Credentials> {
+pub fn load(node: &NodeId, config: &NodeConfig, files: &mut Files) -> Loaded<Credentials> {
     let PeerAuthConfig { ca, cert, key, .. } = &config.peers;
     // Use the certificate files if a CA is configured, and otherwise the cluster secret.
     let paths = [("peer-ca", ca), ("peer-cert", cert), ("peer-key", key)].into_iter();
     let paths = paths.filter_map(|(key, path)| Some((key, path.as_ref()?)));
     let secret = config.peers.secret.iter().filter(|_| ca.is_none());
     let paths = paths.chain(secret.map(|path| ("cluster-secret-file", path)));
-    let node = config.id.clone();
+    let node = node.clone();
     let cluster = config.cluster.clone();
     let mut accepted: Vec<TrustAnchor<'static>> = Vec::new();
     let mut revoked = CancellationToken::new();

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use ringpost_base::metrics::counters::Counters;
+use ringpost_base::metrics::shared::SharedMetrics;
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
@@ -20,7 +20,7 @@ const BATCH_SIZE: u32 = 16;
 /// counted and logged, but never end the loop.
 pub async fn accept_all(
     listener: TcpListener,
-    counters: &Counters,
+    metrics: &SharedMetrics,
     stop: &CancellationToken,
     mut on_connection: impl FnMut(TcpStream, SocketAddr),
 ) {
@@ -40,7 +40,7 @@ pub async fn accept_all(
                 }
             }
             Err(error) => {
-                counters.accept_errors.inc();
+                metrics.accept_errors.inc();
                 if let Some(failures) = failure_log.allow() {
                     let at = listener.local_addr().ok();
                     tracing::warn!(?at, %error, failures, "cannot accept connections");

@@ -3,7 +3,7 @@
 use std::io;
 use std::net::SocketAddr;
 
-use ringpost_base::config::Config;
+use ringpost_base::config::NodeConfig;
 use ringpost_base::id::NodeId;
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::runtime;
@@ -29,7 +29,13 @@ pub struct Ready {
 impl Ready {
     /// Uses the advertised addresses from `config` where set, and the bound addresses otherwise.
     #[doc(hidden)]
-    pub fn new(config: &Config, client: SocketAddr, peer: SocketAddr, admin: SocketAddr) -> Self {
+    pub fn new(
+        id: NodeId,
+        config: &NodeConfig,
+        client: SocketAddr,
+        peer: SocketAddr,
+        admin: SocketAddr,
+    ) -> Self {
         let peer = config
             .advertise_peer
             .clone()
@@ -44,7 +50,7 @@ impl Ready {
             .clone()
             .unwrap_or_else(|| format!("{scheme}://{}", reachable_address(client, &peer)));
         Self {
-            id: config.id.clone(),
+            id,
             url,
             peer,
             admin: admin.to_string(),
@@ -55,7 +61,7 @@ impl Ready {
 /// Returns the address that clients can use to reach a listener bound to `bound`.
 ///
 /// A wildcard address is replaced with the host part of `peer` (`host:port`). Every member needs a
-/// URL that resolves to it, even if `--redirect never` means that no client is sent there.
+/// URL that resolves to it, even if no client is ever sent there.
 fn reachable_address(bound: SocketAddr, peer: &str) -> String {
     match peer.rsplit_once(':') {
         Some((host, _)) if bound.ip().is_unspecified() => format!("{host}:{}", bound.port()),
@@ -65,7 +71,7 @@ fn reachable_address(bound: SocketAddr, peer: &str) -> String {
 
 /// A socket that is bound but not yet listening, so connection attempts still fail immediately.
 ///
-/// A node binds its sockets before it loads the data directory, so that a bad address fails startup
+/// A node binds its sockets before it loads its state, so that a bad address fails startup
 /// right away. It listens only once loading is done. Otherwise clients would sit in the backlog for
 /// the whole time, when another node could have served them.
 #[derive(Debug)]

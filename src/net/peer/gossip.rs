@@ -30,6 +30,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::stream::{self, StreamExt as _};
+use ringpost_base::config::NodeConfig;
 use ringpost_base::error::RunError;
 use ringpost_base::id::NodeId;
 use ringpost_base::util::lock::locked;
@@ -37,8 +38,7 @@ use ringpost_cluster::membership::seeds::{Failure, SeedReply};
 use ringpost_cluster::membership::{
     Exchange, Identity, Input, Membership, Output, Target, clock_skew_error,
 };
-use ringpost_cluster::ring::uneven::UnevenZones;
-use ringpost_cluster::ring::view::{MemberState, PeerId, View};
+use ringpost_cluster::ring::view::{Member, MemberState, PeerId, View};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
@@ -47,7 +47,7 @@ use tonic::{Code, Status};
 use super::channel::Channel;
 use super::connection::Connector;
 use super::seed_addresses::{SeedAddress, SeedAddresses};
-use super::{MESSAGE_BYTES_MAX, PeerGate, endpoint};
+use super::{MESSAGE_BYTES_MAX, Mode, PeerGate, endpoint};
 use crate::runtime::clock::{Clock as _, SystemClock};
 use crate::runtime::log_throttle::LogThrottle;
 use crate::wire::GossipCodec;
@@ -67,10 +67,6 @@ const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(2);
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Connections that have been idle for this long are closed.
 const IDLE_MAX: Duration = Duration::from_secs(60);
-/// How long zones must stay uneven before that is logged. They are briefly uneven whenever a
-/// cluster starts.
-const UNEVEN_LOG_DELAY: Duration = Duration::from_secs(3);
-
 /// The smallest slowdown that is logged.
 const SLOWDOWN_LOGGED: f64 = 3.0;
 
@@ -83,6 +79,15 @@ pub enum Command {
         request: Box<MemberList>,
         reply: oneshot::Sender<Result<MemberList, Status>>,
     },
+}
+
+/// Creates the membership state of a node that has not contacted any peers yet.
+pub fn membership(config: &NodeConfig, mode: Mode, me: Member) -> Membership<GossipCodec> {
+    let (identity, seeds) = (Identity::new(me), config.seeds.clone());
+    let (cluster, random) = (&config.cluster, rand::random());
+    Membership::new(identity, cluster, seeds, config.gossip, GossipCodec, random)
+        .with_partitions(mode.partitions)
+        .with_networks(config.peer_networks())
 }
 
 /// The task that owns the membership state machine.
@@ -99,7 +104,6 @@ pub struct GossipDriver {
     pub ended: watch::Sender<Option<RunError>>,
     /// Throttles the warning about another process with this node's ID.
     duplicate_id_log: LogThrottle,
-    zone_log: ZoneLog,
     /// Whether the log currently says that the cluster is slow.
     is_slow: bool,
 }
@@ -129,7 +133,6 @@ impl GossipDriver {
             queue,
             ended: watch::Sender::default(),
             duplicate_id_log: LogThrottle::default(),
-            zone_log: ZoneLog::default(),
             is_slow: false,
         }
     }
@@ -144,7 +147,6 @@ impl GossipDriver {
         let started = Instant::now();
         loop {
             self.execute_outputs();
-            self.zone_log.write_if_due(&self.pool.gate.me);
             if !self.pool.gate.host.is_healthy() {
                 self.stay_silent(started).await;
                 continue;
@@ -265,8 +267,6 @@ impl GossipDriver {
                 Output::ViewChanged(view) => {
                     let before = self.views.send_replace(Arc::clone(&view));
                     log_changes(&before, &view);
-                    log_unstable(&before, &view);
-                    self.zone_log.update(view.uneven_zones());
                 }
                 Output::Replaced { by, peer } => {
                     let id = gate.me.clone();
@@ -392,71 +392,6 @@ fn log_changes(before: &View, now: &View) {
             (Some(_), false) if is_new => info!(%node, peer, "{id} has restarted"),
             (None, false) => info!(%node, peer, "{id} has joined the cluster"),
             _ => {}
-        }
-    }
-}
-
-/// Logs each member, including this node, that has become unstable or stable again, and whether it
-/// hands off its partitions.
-fn log_unstable(before: &View, now: &View) {
-    for member in now
-        .members
-        .iter()
-        .filter(|member| member.accepts_replicas())
-    {
-        let node = &now.me;
-        let id = &member.id;
-        // `None` if the member is stable in `view`. Otherwise, the reason that it is unstable and
-        // whether it has to hand off its partitions.
-        let state = |view: &View| {
-            let member = view.member(id)?;
-            Some((member.unstable?.name(), view.is_excluded(member)))
-        };
-        let previous = before.member(id);
-        let is_same_process =
-            previous.is_some_and(|previous| previous.generation == member.generation);
-        if state(now) == state(before) {
-            continue;
-        }
-        match state(now) {
-            Some((reason, true)) => {
-                tracing::warn!(%node, "{id} is {reason}: other nodes take over its partitions until it is stable");
-            }
-            Some((reason, false)) => {
-                tracing::warn!(%node, "{id} is {reason} but keeps its partitions: too few other nodes are stable");
-            }
-            None if is_same_process => tracing::info!(%node, "{id} is stable again"),
-            None => {}
-        }
-    }
-}
-
-/// Logs when the zones become uneven and when they are even again.
-#[derive(Default)]
-struct ZoneLog {
-    current: Option<UnevenZones>,
-    logged: Option<UnevenZones>,
-    /// When to log `current`.
-    due: Option<Instant>,
-}
-
-impl ZoneLog {
-    fn update(&mut self, uneven: Option<UnevenZones>) {
-        if uneven != self.current {
-            self.due = (uneven != self.logged).then(|| Instant::now() + UNEVEN_LOG_DELAY);
-            self.current = uneven;
-        }
-    }
-
-    fn write_if_due(&mut self, node: &NodeId) {
-        if self.due.take_if(|due| *due <= Instant::now()).is_none() {
-            return;
-        }
-        self.logged.clone_from(&self.current);
-        if let Some(uneven) = &self.current {
-            tracing::warn!(%node, "{uneven}");
-        } else {
-            tracing::info!(%node, "the zones are even again");
         }
     }
 }
@@ -618,7 +553,7 @@ impl GossipPool {
             peer.packets.try_send(packet).is_ok()
         });
         if !matches!(sent, Ok(true)) {
-            self.gate.counters().gossip_dropped.inc();
+            self.gate.metrics().gossip_dropped.inc();
         }
     }
 

@@ -41,7 +41,7 @@ pub fn serve(socket: TcpListener, server: Server) {
                 gate.reject(remote, "it is not in --peer-networks");
             }
         };
-        accept_all(socket, gate.counters(), &tasks.stop, on_accept).await;
+        accept_all(socket, gate.metrics(), &tasks.stop, on_accept).await;
     });
 }
 

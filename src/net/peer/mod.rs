@@ -16,7 +16,6 @@ mod seed_addresses;
 mod server;
 mod slots;
 mod slowdown;
-mod startup;
 pub mod subtasks;
 
 use std::error::Error as _;
@@ -25,10 +24,11 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use bytes::Bytes;
 use ipnet::IpNet;
-use ringpost_base::config::Config;
+use ringpost_base::config::NodeConfig;
 use ringpost_base::id::{Generation, NodeId, Quoted};
-use ringpost_base::metrics::counters::Counters;
+use ringpost_base::metrics::shared::SharedMetrics;
 use ringpost_base::util::lock::locked;
 use ringpost_cluster::membership::seeds::{FailedSeeds, SeedReply};
 use ringpost_cluster::ring::Partitions;
@@ -37,12 +37,11 @@ use tonic::Status;
 use tonic::transport::Endpoint;
 
 use self::connection::PeerInfo;
-pub use self::gossip::{Command, FINAL_PACKETS_DELAY, GossipDriver};
+pub use self::gossip::{Command, FINAL_PACKETS_DELAY, GossipDriver, membership};
 pub use self::listener::serve;
 pub use self::seed_addresses::SeedAddresses;
 pub use self::server::{Connection, Purpose, RpcFuture, Server, Services};
 pub use self::slowdown::Slowdown;
-pub use self::startup::{local_member, membership};
 use crate::credentials::PeerTls;
 use crate::runtime::log_throttle::LogThrottle;
 use crate::wire::PROTOCOL_VERSION;
@@ -50,8 +49,8 @@ use crate::wire::proto::Caller;
 
 /// Peer-supplied text is truncated to this many characters before it is logged.
 pub const REASON_CHARS_MAX: usize = 300;
-/// Maximum gRPC message size, far above that of any typical message. The largest is the first chunk
-/// of a transfer, which lists all of a partition's streams and events.
+/// Maximum gRPC message size, far above that of any typical message, so that a mode can send a
+/// partition's state in one.
 pub const MESSAGE_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// The HTTP/2 flow control windows are large and fixed, not adaptive, because h2 treats many small
 /// unread DATA frames as an attack once they exceed half of the connection window.
@@ -67,15 +66,22 @@ const HEADERS_BYTES_MAX: u32 = 16 * 1024;
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(120);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(120);
 
+/// What the nodes of a cluster do with their ring. All of them must have the same mode.
+#[derive(Debug, Clone, Copy)]
+pub struct Mode {
+    /// The subcommand that runs such a node.
+    pub name: &'static str,
+    /// The version of everything that these nodes send each other, other than gossip itself.
+    pub protocol_version: u32,
+    pub partitions: Partitions,
+}
+
 /// The node that gossip and the [`PeerGate`] work for. No method may block.
 pub trait Host: Send + Sync {
-    /// Returns `true` for a node of `ringpost proxy`, and `false` for one of `ringpost serve`.
-    fn is_proxy(&self) -> bool;
-
     /// Returns the node's current generation, which gossip raises if the clock has gone backward.
     fn generation(&self) -> Generation;
 
-    fn counters(&self) -> &Counters;
+    fn metrics(&self) -> &SharedMetrics;
 
     /// Returns where gossip publishes the cluster's slowdown.
     fn slowdown(&self) -> &Slowdown;
@@ -97,8 +103,9 @@ pub trait Host: Send + Sync {
     /// could not be resolved, the name stands in for them.
     fn on_seed_replies(&self, seed: &str, replies: Vec<(String, SeedReply)>);
 
-    /// Adds whatever [`Self::admit`] needs on other nodes to this node's `caller`.
-    fn describe(&self, caller: &mut Caller);
+    /// Returns whatever [`Self::admit`] needs on other nodes, where it is the `data` of a
+    /// [`Candidate`]. It is sent with every gossip packet.
+    fn describe(&self) -> Bytes;
 
     /// Decides whether an authenticated peer belongs to this node's cluster. Reports a rejection
     /// with [`PeerGate::reject`] if the operator needs to know.
@@ -108,7 +115,8 @@ pub trait Host: Send + Sync {
 /// An authenticated peer that has yet to be admitted.
 pub struct Candidate<'a> {
     pub id: &'a PeerId,
-    pub caller: &'a Caller,
+    /// The result of the peer's [`Host::describe`], which has not been validated.
+    pub data: &'a [u8],
     pub address: &'a dyn Display,
     /// Whether the peer responded at one of this node's seed addresses.
     pub is_seed: bool,
@@ -118,7 +126,7 @@ pub struct Candidate<'a> {
 pub struct PeerGate {
     me: NodeId,
     cluster: String,
-    partitions: Partitions,
+    mode: Mode,
     tls: Option<Arc<PeerTls>>,
     networks: Vec<IpNet>,
     host: Arc<dyn Host>,
@@ -130,11 +138,17 @@ pub struct PeerGate {
 
 impl PeerGate {
     /// Creates the gate. If `tls` is `None`, peers are not authenticated.
-    pub fn new(config: &Config, tls: Option<Arc<PeerTls>>, host: Arc<dyn Host>) -> Self {
+    pub fn new(
+        me: NodeId,
+        config: &NodeConfig,
+        mode: Mode,
+        tls: Option<Arc<PeerTls>>,
+        host: Arc<dyn Host>,
+    ) -> Self {
         Self {
-            me: config.id.clone(),
+            me,
             cluster: config.cluster.clone(),
-            partitions: Partitions::configured(config),
+            mode,
             tls,
             networks: config.peer_networks(),
             host,
@@ -144,8 +158,8 @@ impl PeerGate {
         }
     }
 
-    fn counters(&self) -> &Counters {
-        self.host.counters()
+    fn metrics(&self) -> &SharedMetrics {
+        self.host.metrics()
     }
 
     pub fn slowdown(&self) -> &Slowdown {
@@ -154,23 +168,22 @@ impl PeerGate {
 
     /// Returns the identity that this node attaches to every request.
     pub fn caller(&self) -> Caller {
-        let mut caller = Caller {
+        Caller {
             cluster: self.cluster.clone(),
             protocol_version: PROTOCOL_VERSION,
             node: self.me.as_str().to_owned(),
             generation: self.host.generation().0,
-            partitions: self.partitions.count().into(),
-            is_proxy: self.host.is_proxy(),
-            ..Caller::default()
-        };
-        self.host.describe(&mut caller);
-        caller
+            partitions: self.mode.partitions.count().into(),
+            mode: self.mode.name.to_owned(),
+            mode_version: self.mode.protocol_version,
+            data: self.host.describe(),
+        }
     }
 
     /// Verifies a caller and returns its identity.
     ///
     /// The caller is rejected if its certificate does not match its node ID, if its cluster,
-    /// protocol version, kind or partition count differs from this node's, if the `author` of its
+    /// protocol versions, mode or partition count differs from this node's, if the `author` of its
     /// message is another node, or if the host does not admit it.
     fn check(
         &self,
@@ -181,7 +194,12 @@ impl PeerGate {
         let caller = caller.ok_or_else(|| Status::invalid_argument("no caller"))?;
         let node = Quoted::new(&caller.node);
         let names = info.admitted.as_ref().map(|admitted| &admitted.names);
-        let partitions = u32::from(self.partitions.count());
+        let partitions = u32::from(self.mode.partitions.count());
+        let other_version = |theirs: u32, ours: u32| {
+            Status::failed_precondition(format!(
+                "node {node} uses protocol version {theirs}, but expected {ours}"
+            ))
+        };
         let rejected = if !names.map_or(self.tls.is_none(), |names| names.contains(&caller.node)) {
             let names = names.map(ToString::to_string).unwrap_or_default();
             let reason = format!("it claims to be node {node}, but its certificate is for {names}");
@@ -192,16 +210,15 @@ impl PeerGate {
             let reason = format!("node {node} belongs to cluster {theirs}, not {ours:?}");
             Status::failed_precondition(reason)
         } else if caller.protocol_version != PROTOCOL_VERSION {
-            let theirs = caller.protocol_version;
-            Status::failed_precondition(format!(
-                "node {node} uses protocol version {theirs}, but expected {PROTOCOL_VERSION}"
-            ))
-        } else if caller.is_proxy != self.host.is_proxy() {
-            let command = |is_proxy| if is_proxy { "proxy" } else { "serve" };
-            let (theirs, ours) = (command(caller.is_proxy), command(!caller.is_proxy));
+            other_version(caller.protocol_version, PROTOCOL_VERSION)
+        } else if caller.mode != self.mode.name {
+            let theirs: String = caller.mode.escape_debug().take(64).collect();
+            let ours = self.mode.name;
             Status::failed_precondition(format!(
                 "node {node} runs `ringpost {theirs}`, but this cluster runs `ringpost {ours}`"
             ))
+        } else if caller.mode_version != self.mode.protocol_version {
+            other_version(caller.mode_version, self.mode.protocol_version)
         } else if caller.partitions != partitions {
             let theirs = caller.partitions;
             Status::failed_precondition(format!(
@@ -231,7 +248,7 @@ impl PeerGate {
         let id = PeerId { node, generation };
         let candidate = Candidate {
             id: &id,
-            caller: peer,
+            data: &peer.data,
             address,
             is_seed,
         };
@@ -241,7 +258,7 @@ impl PeerGate {
 
     /// Counts a peer that was rejected or deliberately not dialed, and logs a throttled warning.
     pub fn reject(&self, peer: impl Display, reason: impl Display) {
-        self.counters().peers_refused.inc();
+        self.metrics().peers_refused.inc();
         if locked(&self.rejection_log).allow().is_some() {
             tracing::warn!(%peer, %reason, "rejected a peer");
         }
@@ -250,7 +267,7 @@ impl PeerGate {
     /// Counts and logs a failed TLS handshake. Returns an error whose message points to the
     /// relevant settings.
     fn tls_failed(&self, peer: impl Display, error: &io::Error) -> io::Error {
-        self.counters().peer_tls_errors.inc();
+        self.metrics().peer_tls_errors.inc();
         let reason = crate::credentials::handshake_failure_reason(error);
         if locked(&self.tls_failure_log).allow().is_some() {
             tracing::warn!(%peer, reason, "a TLS handshake with a peer failed");
@@ -260,7 +277,7 @@ impl PeerGate {
 
     /// Counts invalid member records, and logs a throttled warning.
     fn count_invalid_records(&self, count: u64, node: impl Display, reason: impl Display) {
-        self.counters().records_refused.inc_by(count);
+        self.metrics().records_refused.inc_by(count);
         if locked(&self.invalid_record_log).allow().is_some() {
             tracing::warn!(%node, %reason, "ignored invalid information about a member");
         }
@@ -300,7 +317,6 @@ fn is_refusal(status: &Status) -> bool {
 fn is_connected(status: &Status) -> bool {
     use tonic::Code::{DeadlineExceeded, Unavailable};
     !matches!(status.code(), Unavailable | DeadlineExceeded)
-        || status.message() == "transport error"
 }
 
 /// Explains a failed request to the operator. `is_plaintext` is true if TLS between nodes is
@@ -317,7 +333,7 @@ fn failure_reason(status: &Status, is_plaintext: bool) -> String {
          none"
             .to_owned()
     } else {
-        message.trim_start_matches("transport error: ").to_owned()
+        message
     }
 }
 
@@ -333,11 +349,11 @@ mod tests {
 
     #[test]
     fn suggests_settings_when_the_response_is_not_from_a_node() {
-        let rejected = Status::unavailable("transport error: refused");
+        let rejected = Status::unavailable("refused");
         assert_eq!(failure_reason(&rejected, true), "refused");
         for status in [
             Status::unknown("h2 protocol error: http2 error"),
-            Status::unavailable("transport error"),
+            Status::unknown("transport error"),
             Status::unimplemented("status 404"),
         ] {
             let reason = failure_reason(&status, true);

@@ -239,7 +239,7 @@ impl Peer for Connection {
             // If the queue is full, drop the packet. The failure detector tolerates packet loss.
             let packet = Command::Input(Input::Packet(packet.packet));
             if self.commands.try_send(packet).is_err() {
-                self.gate.counters().gossip_dropped.inc();
+                self.gate.metrics().gossip_dropped.inc();
             }
         }
         Ok(Response::new(GossipEnd {}))

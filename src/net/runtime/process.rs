@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::Duration;
 
-use ringpost_base::metrics::readings::ProcessReadings;
+use ringpost_base::metrics::shared::ProcessReadings;
 
 /// Returns the number of open file descriptors. This takes time in proportion to that number.
 pub fn count_open_files() -> Option<usize> {

@@ -1,8 +1,8 @@
 //! The node's panic policy.
 //!
 //! A panic in a connection's task ends only that connection. A panic in an essential task, or while
-//! a lock is held, halts the node as if it had crashed: its sockets close, and replicas on other
-//! nodes take over.
+//! a lock is held, halts the node as if it had crashed: its sockets close, and other nodes
+//! take over.
 //!
 //! The supervisor never exits the process, which may be hosting other nodes or an application. The
 //! failure is reported through `Node::wait` instead.
@@ -12,7 +12,7 @@ use std::sync::{Arc, OnceLock};
 
 use ringpost_base::error::RunError;
 use ringpost_base::id::NodeId;
-use ringpost_base::metrics::counters::Counters;
+use ringpost_base::metrics::shared::SharedMetrics;
 use ringpost_base::util::lock::POISONED;
 use tokio_util::sync::CancellationToken;
 
@@ -23,7 +23,7 @@ pub(crate) type Payload = Box<dyn Any + Send>;
 #[derive(Debug)]
 pub struct Supervisor {
     node: NodeId,
-    counters: Arc<Counters>,
+    metrics: Arc<SharedMetrics>,
     /// The first failure. Later ones are ignored.
     failure: OnceLock<RunError>,
     /// Canceled on failure, which stops all of the node's tasks and threads.
@@ -31,10 +31,10 @@ pub struct Supervisor {
 }
 
 impl Supervisor {
-    pub fn new(node: NodeId, counters: Arc<Counters>, halt: CancellationToken) -> Self {
+    pub fn new(node: NodeId, metrics: Arc<SharedMetrics>, halt: CancellationToken) -> Self {
         Self {
             node,
-            counters,
+            metrics,
             failure: OnceLock::new(),
             halt,
         }
@@ -62,7 +62,7 @@ impl Supervisor {
         if panic_message(panic) == POISONED {
             return self.fail("connection", panic);
         }
-        self.counters.connection_panics.inc();
+        self.metrics.connection_panics.inc();
     }
 }
 

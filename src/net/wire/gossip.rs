@@ -2,15 +2,13 @@
 
 use std::sync::Arc;
 
-use bytes::{Buf, BufMut};
+use bytes::{Buf, BufMut, Bytes};
 use foca::{Header, State};
 use prost::Message;
-use ringpost_base::config::Config;
+use ringpost_base::config::NodeConfig;
 use ringpost_base::id::{Generation, NodeId, ZoneName};
 use ringpost_cluster::membership::{Exchange, HealthFeedback, Identity, Record};
-use ringpost_cluster::ring::view::{
-    AppState, Disk, DiskState, Member, MemberState, Standing, Unstable,
-};
+use ringpost_cluster::ring::view::{Member, MemberState, Metadata, Standing, Unstable};
 
 use super::proto::gossip_header::{IndirectProbe, Kind};
 use super::{WireError, ensure, number, proto, required};
@@ -112,7 +110,6 @@ impl From<Identity> for proto::Member {
             url: value.url.to_string(),
             weight: value.weight.into(),
             zone: value.zone.as_ref().map_or("", ZoneName::as_str).to_owned(),
-            replicas: value.replicas.into(),
             draining: value.draining,
             leaving: value.leaving,
             restarts: value.restarts,
@@ -121,13 +118,9 @@ impl From<Identity> for proto::Member {
                 Some(Unstable::Slow) => proto::Unstable::Slow,
                 Some(Unstable::Flapping) => proto::Unstable::Flapping,
             }),
-            disk: value.disk.map(Into::into),
-            app: i32::from(match value.app {
-                None => proto::AppState::Unspecified,
-                Some(AppState::Passing) => proto::AppState::Passing,
-                Some(AppState::Failing) => proto::AppState::Failing,
-                Some(AppState::Down) => proto::AppState::Down,
-            }),
+            is_unfit: !value.metadata.is_fit,
+            stable_min: value.metadata.stable_min.into(),
+            data: Bytes::from_owner(Arc::clone(&value.metadata.data)),
             is_starting: !value.standing.is_serving,
             is_unreached: !value.standing.is_reached,
         }
@@ -145,12 +138,7 @@ impl TryFrom<proto::Member> for Identity {
             proto::Unstable::Slow => Some(Unstable::Slow),
             proto::Unstable::Flapping => Some(Unstable::Flapping),
         };
-        let app = match proto.app() {
-            proto::AppState::Unspecified => None,
-            proto::AppState::Passing => Some(AppState::Passing),
-            proto::AppState::Failing => Some(AppState::Failing),
-            proto::AppState::Down => Some(AppState::Down),
-        };
+        ensure(proto.data.len() <= Metadata::DATA_BYTES_MAX, "metadata")?;
         let member = Member {
             id: NodeId::new(&proto.id).map_err(|_| WireError::Invalid("node id"))?,
             generation: Generation(number(proto.generation)?),
@@ -159,50 +147,27 @@ impl TryFrom<proto::Member> for Identity {
             url: address(proto.url)?,
             weight: number(proto.weight)?,
             zone,
-            replicas: number(proto.replicas)?,
             draining: proto.draining,
             leaving: proto.leaving,
             restarts: proto.restarts,
             unstable,
-            app,
+            metadata: Metadata {
+                is_fit: !proto.is_unfit,
+                stable_min: number(proto.stable_min)?,
+                // A slice would keep the whole receive buffer alive.
+                data: (*proto.data).into(),
+            },
             standing: Standing {
                 is_serving: !proto.is_starting,
                 is_reached: !proto.is_unreached,
             },
-            disk: proto.disk.map(Disk::try_from).transpose()?,
             state: MemberState::Alive,
         };
-        ensure((1..=Config::WEIGHT_MAX).contains(&member.weight), "weight")?;
         ensure(
-            (1..=Config::REPLICAS_MAX).contains(&member.replicas),
-            "number of replicas",
+            (1..=NodeConfig::WEIGHT_MAX).contains(&member.weight),
+            "weight",
         )?;
         Ok(Self::new(member))
-    }
-}
-
-impl From<Disk> for proto::Disk {
-    fn from(value: Disk) -> Self {
-        let state = i32::from(match value.state {
-            DiskState::Working => proto::DiskState::Working,
-            DiskState::Failed => proto::DiskState::Failed,
-            DiskState::Rejecting => proto::DiskState::Rejecting,
-        });
-        Self { state }
-    }
-}
-
-impl TryFrom<proto::Disk> for Disk {
-    type Error = WireError;
-
-    fn try_from(proto: proto::Disk) -> Result<Self, WireError> {
-        let state = match proto.state() {
-            proto::DiskState::Working => DiskState::Working,
-            proto::DiskState::Rejecting => DiskState::Rejecting,
-            proto::DiskState::Failed => DiskState::Failed,
-            proto::DiskState::Unspecified => return Err(WireError::UnknownKind("disk state")),
-        };
-        Ok(Self { state })
     }
 }
 

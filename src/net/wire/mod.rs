@@ -4,7 +4,6 @@
 
 mod codec;
 mod gossip;
-mod identity;
 #[cfg(test)]
 mod tests;
 
@@ -19,9 +18,10 @@ pub mod proto {
     tonic::include_proto!("ringpost.peer.v1");
 }
 
-/// The version of the protocol between nodes. A node refuses peers with another one, so raising it
-/// would end rolling upgrades. CONTRIBUTING.md says how to extend the messages without that.
-pub const PROTOCOL_VERSION: u32 = 42;
+/// The version of `gossip.proto`. Each [`Mode`](crate::peer::Mode) has its own version for the rest
+/// of its protocol. A node rejects peers with another one, so raising it would end rolling upgrades
+/// in every mode.
+pub const PROTOCOL_VERSION: u32 = 43;
 
 /// Why a value from a peer or from the disk is refused. Nothing of it was used, and the same bytes
 /// would be refused again.

@@ -5,7 +5,7 @@ use foca::Codec as _;
 use prost::Message as _;
 use ringpost_base::id::{Generation, NodeId};
 use ringpost_cluster::membership::{Exchange, HealthFeedback, Identity, Record};
-use ringpost_cluster::ring::view::{Disk, DiskState, Member, MemberState, Standing, Unstable};
+use ringpost_cluster::ring::view::{Member, Metadata, Unstable};
 
 use super::{GossipCodec, WireError, proto};
 
@@ -31,7 +31,6 @@ fn encoding_matches_the_golden_file() {
             "record",
             proto::MemberRecord::from(record()).encode_to_vec(),
         ),
-        ("disk", proto::Disk::from(disk()).encode_to_vec()),
         ("opinion", response.encode_to_vec()),
     ];
     let mut found = String::new();
@@ -47,38 +46,22 @@ fn encoding_matches_the_golden_file() {
 
 #[test]
 fn protocol_version_is_pinned() {
-    assert_eq!(super::PROTOCOL_VERSION, 42);
+    assert_eq!(super::PROTOCOL_VERSION, 43);
 }
 
 fn node(id: &str) -> Member {
+    let (id, generation) = (NodeId::new(id).unwrap(), Generation(1_732_350_000_123));
     Member {
-        id: NodeId::new(id).unwrap(),
-        generation: Generation(1_732_350_000_123),
         revision: 7,
-        peer: "127.0.0.1:7101".into(),
-        url: "ws://127.0.0.1:7001".into(),
         weight: 3,
-        zone: None,
-        replicas: 2,
         draining: true,
-        leaving: false,
-        restarts: false,
-        unstable: None,
-        app: None,
-        standing: Standing::FULL,
-        disk: None,
-        state: MemberState::Alive,
+        metadata: Metadata {
+            is_fit: false,
+            stable_min: 2,
+            data: [2, 3].into(),
+        },
+        ..Member::new(id, generation, "127.0.0.1:7101", "ws://127.0.0.1:7001")
     }
-}
-
-fn disk() -> Disk {
-    let state = DiskState::Rejecting;
-    Disk { state }
-}
-
-#[test]
-fn disk_state_round_trips() {
-    assert_eq!(proto::Disk::from(disk()).try_into(), Ok(disk()));
 }
 
 fn record() -> Record {
@@ -191,8 +174,8 @@ fn invalid_members_are_rejected() {
     assert!(with(|_| {}).is_ok());
     assert!(with(|member| member.weight = 0).is_err());
     assert!(with(|member| member.weight = 65).is_err());
-    assert!(with(|member| member.replicas = 0).is_err());
-    assert!(with(|member| member.replicas = 6).is_err());
+    assert!(with(|member| member.metadata.data = [0; 256].into()).is_ok());
+    assert!(with(|member| member.metadata.data = [0; 257].into()).is_err());
     assert!(with(|member| member.generation = Generation(1 << 53)).is_err());
     assert!(with(|member| member.url = "x".repeat(1025).into()).is_err());
     assert!(with(|member| member.url = "ws://n1\r\nSet-Cookie: a=b".into()).is_err());

@@ -119,7 +119,7 @@ impl AdminPort {
                  machines; on this one, call 127.0.0.1",
             ),
         };
-        node.cluster.counters.api_unauthorized.inc();
+        node.cluster.shared_metrics.api_unauthorized.inc();
         Err(error)
     }
 

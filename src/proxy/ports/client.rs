@@ -52,7 +52,7 @@ impl ClientPort {
     fn report_keyless_upgrade(&self, node: &Forwarder, path: &str) {
         node.cluster.metrics.counts.keyless_upgrades.inc();
         if let Some(count) = locked(&self.keyless_log).allow() {
-            tracing::warn!(node = %node.config.node.id, path = %Quoted::new(path), count,
+            tracing::warn!(node = %node.cluster.me, path = %Quoted::new(path), count,
                 "a WebSocket has no key, so it stays at the node that it arrived at; check --key");
         }
     }

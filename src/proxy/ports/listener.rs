@@ -55,8 +55,8 @@ impl Listener {
     pub fn new(node: Arc<Forwarder>, port: Port, tls: Option<ServerTls>) -> Arc<Self> {
         let mut config = node.config.node.clone();
         if let Port::Admin(_) = port {
-            config.limits.connections_max = ADMIN_CONNECTIONS_MAX;
-            config.limits.connections_per_address_max = ADMIN_CONNECTIONS_PER_ADDRESS_MAX;
+            config.connections.connections_max = ADMIN_CONNECTIONS_MAX;
+            config.connections.connections_per_address_max = ADMIN_CONNECTIONS_PER_ADDRESS_MAX;
         }
         Arc::new(Self {
             node,
@@ -70,11 +70,16 @@ impl Listener {
     /// Accepts connections until `stop` is canceled, and then closes the port.
     pub async fn run(self: Arc<Self>, socket: TcpListener, stop: CancellationToken) {
         let node = &self.node;
-        accept_all(socket, &node.cluster.counters, &stop, |tcp, remote| {
-            if let Some(connection) = Connection::admit(&self, &tcp, remote.ip()) {
-                node.tasks.spawn(connection.serve(tcp));
-            }
-        })
+        accept_all(
+            socket,
+            &node.cluster.shared_metrics,
+            &stop,
+            |tcp, remote| {
+                if let Some(connection) = Connection::admit(&self, &tcp, remote.ip()) {
+                    node.tasks.spawn(connection.serve(tcp));
+                }
+            },
+        )
         .await;
     }
 
@@ -84,7 +89,7 @@ impl Listener {
 
     /// Counts a connection or request that exceeds a limit, and returns its error.
     fn over_limit(&self, limit: Limit) -> Error {
-        let counters = &self.node.cluster.counters;
+        let counters = &self.node.cluster.shared_metrics;
         let counter = match limit {
             _ if !self.is_for_clients() => &counters.admin_connections_over_limit,
             Limit::Node => &counters.connections_over_limit,
@@ -108,7 +113,7 @@ impl Listener {
             Some(tls) if !speaks_plain_http(&tcp).await => tls,
             _ => return Ok(tls::Socket::Left(tcp)),
         };
-        let counters = &self.node.cluster.counters;
+        let counters = &self.node.cluster.shared_metrics;
         let stream = tls.accept(tcp).await.inspect_err(|_| match self.port {
             Port::Client(_) => counters.tls_errors.inc(),
             Port::Admin(_) => counters.admin_tls_errors.inc(),
@@ -134,7 +139,7 @@ impl Connection {
         let (node, has_tls) = (&listener.node, listener.tls.is_some());
         let verdict = listener.admission(|admission, now| admission.open(ip, has_tls, now));
         if listener.is_for_clients() {
-            node.cluster.counters.connections.inc();
+            node.cluster.shared_metrics.connections.inc();
         }
         match verdict {
             AdmissionVerdict::Admitted => {}
@@ -175,7 +180,7 @@ impl Connection {
 
     async fn serve(mut self: Box<Self>, tcp: TcpStream) {
         let node = Arc::clone(&self.listener.node);
-        let limits = &node.config.node.limits;
+        let limits = &node.config.node.connections;
         let deadline = Instant::now() + limits.handshake_timeout;
         // A load balancer opens connections in advance, and keeps them for ten minutes or more. If
         // we closed one first, a request could cross the close and be lost.

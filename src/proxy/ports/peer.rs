@@ -35,7 +35,7 @@ impl Services for PeerPort {
             return;
         };
         let node = Arc::clone(&self.0);
-        let limits = &node.config.node.limits;
+        let limits = &node.config.node.connections;
         let policy = Policy {
             client: None,
             deadline: Some(Instant::now() + limits.handshake_timeout),

@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use hyper::{HeaderMap, Response, StatusCode, Uri};
 use ringpost_base::id::NodeId;
 use ringpost_base::metrics::exposition::{self, Exposition};
-use ringpost_cluster::ring::view::{AppState, Member, MemberState, View};
+use ringpost_cluster::ring::view::{Member, MemberState, View};
 use ringpost_net::peer::Host as _;
 use ringpost_net::runtime::log_queue::dropped_lines;
 use ringpost_net::runtime::process::{count_open_files, read_process};
@@ -18,10 +18,11 @@ use tokio::time::timeout;
 
 use crate::error::{Body, Cause, Error, json, respond, text, with_sources};
 use crate::forward::Forwarder;
-use crate::metrics::{ProxyReadings, SHARED_COUNTERS};
+use crate::metrics::ProxyReadings;
 use crate::peers::Call;
 use crate::rules::holds::HOLDS_MAX;
 use crate::rules::key::{self, KeySource};
+use crate::rules::mode::AppState;
 use crate::rules::target::{Key, is_in_ring};
 
 /// How long an operator waits for the other nodes, one of which may be frozen.
@@ -70,7 +71,7 @@ async fn survey<'a>(
     let mut calls = Vec::new();
     for member in members.filter(|member| member.state != MemberState::Down) {
         calls.push(async move {
-            if member.id == node.config.node.id {
+            if member.id == node.cluster.me {
                 return (&member.id, Ok(report(node, survey)));
             }
             let calling = node.peers.exchange(member, &Call::Survey, survey);
@@ -109,10 +110,10 @@ pub async fn cluster(node: &Forwarder) -> Response<Body> {
                 MemberState::Suspect => "suspect",
                 MemberState::Down => "down",
             },
-            "app": match member.app {
-                Some(AppState::Passing) => "passing",
-                Some(AppState::Failing) => "failing",
-                Some(AppState::Down) | None => "down",
+            "app": match AppState::of(member) {
+                AppState::Passing => "passing",
+                AppState::Failing => "failing",
+                AppState::Down => "down",
             },
             "draining": member.draining,
             "serving": member.standing.is_serving,
@@ -225,7 +226,7 @@ pub async fn locate(node: &Forwarder, uri: &Uri) -> Result<Response<Body>, Error
 /// Returns the error of a node that knows no ring.
 pub fn not_serving(node: &Forwarder) -> Error {
     let reason = node.cluster.why_not_ready().unwrap_or_default();
-    Error::Unavailable(Cause::new(&node.config.node.id, reason))
+    Error::Unavailable(Cause::new(&node.cluster.me, reason))
 }
 
 /// `/metrics`, in the Prometheus text format.
@@ -234,19 +235,16 @@ pub async fn metrics(node: &Forwarder) -> Response<Body> {
     let cluster = &node.cluster;
     let (view, holds, metrics) = (cluster.view(), cluster.holder.count(), &cluster.metrics);
     let mut all = Exposition::new();
-    cluster
-        .counters
-        .expose_some(&mut all, |name| SHARED_COUNTERS.contains(&name));
+    cluster.shared_metrics.expose(&mut all);
     let readings = ProxyReadings {
         ready: cluster.why_not_ready().is_none(),
         proxy_in_ring: is_in_ring(&view, &view.me),
         proxy_ring_members: view.ring.nodes.len(),
-        proxy_app_up: view.me().is_some_and(|me| me.app != Some(AppState::Down)),
+        proxy_app_up: view.me().is_some_and(|me| me.metadata.is_fit),
         proxy_holds: holds,
-        key_files_unusable: node.gauges.key_files_unusable.get(),
         log_lines_dropped: dropped_lines(),
     };
-    let connections_max = node.config.node.limits.connections_max;
+    let connections_max = node.config.node.connections.connections_max;
     let usage = [
         (
             "connections",

@@ -1,8 +1,10 @@
 //! Views for the unit tests.
 
 use ringpost_base::id::{Generation, NodeId};
-use ringpost_cluster::ring::view::{AppState, Member, MemberState, Standing, View};
+use ringpost_cluster::ring::view::{Member, View};
 use ringpost_cluster::ring::{Partitions, Seed};
+
+use super::mode::AppState;
 
 pub fn id(number: usize) -> NodeId {
     NodeId::new(&format!("n{number}")).unwrap()
@@ -11,22 +13,13 @@ pub fn id(number: usize) -> NodeId {
 /// Returns n1's view of n1, n2, … with these apps.
 pub fn view(apps: &[AppState]) -> View {
     let member = |(number, app): (usize, &AppState)| Member {
-        id: id(number),
-        generation: Generation(1),
-        revision: 0,
-        peer: format!("n{number}:7101").into(),
-        url: "ws://127.0.0.1:2".into(),
-        weight: 1,
-        zone: None,
-        replicas: 1,
-        draining: false,
-        leaving: false,
-        restarts: false,
-        unstable: None,
-        disk: None,
-        app: Some(*app),
-        standing: Standing::FULL,
-        state: MemberState::Alive,
+        metadata: (*app).into(),
+        ..Member::new(
+            id(number),
+            Generation(1),
+            &format!("n{number}:7101"),
+            "ws://127.0.0.1:2",
+        )
     };
     let members = (1..).zip(apps).map(member).collect();
     let seed = Seed::for_cluster("ringpost");

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use ringpost_cluster::ring::view::AppState;
+use crate::rules::mode::AppState;
 
 /// How long checks must fail before the node leaves the ring, and how long the app must refuse
 /// connections before the node releases its keys. They stay put through a quick restart of the app.

@@ -5,6 +5,7 @@
 //! - [`holds`] decides which node serves the key, and when it moves.
 //! - [`search`] leads a request to that node.
 //! - [`joining`] decides when a starting node may serve.
+//! - [`mode`] defines what a node advertises through gossip.
 //! - [`health`] decides when the app's checks take a node out of the ring.
 //! - [`headers`] decides which headers pass through.
 //! - [`reuse`] decides who may use a connection to the app next.
@@ -21,6 +22,7 @@ pub mod health;
 pub mod holds;
 pub mod joining;
 pub mod key;
+pub mod mode;
 pub mod reuse;
 pub mod search;
 pub mod target;

@@ -94,8 +94,8 @@ pub fn is_stopping(view: &View) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use crate::rules::mode::AppState::{Down, Failing, Passing};
     use ringpost_base::id::Generation;
-    use ringpost_cluster::ring::view::AppState::{Down, Failing, Passing};
 
     use super::*;
     use crate::rules::fixture::{changed, healthy, id, view};

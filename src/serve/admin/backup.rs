@@ -22,15 +22,15 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use ringpost_archive::ownership::Standing;
 use ringpost_archive::store::PartitionStatus;
 use ringpost_archive::{Archive, ArchiveError};
-use ringpost_base::error::{ErrorCode, Outcome};
-use ringpost_base::id::{RoomName, StreamKey};
-use ringpost_base::rpc::{self, Payload};
 use ringpost_chat::features::import::{ImportRooms, Portion};
 use ringpost_chat::{
     Bookmark, Content, Cursor, Key, Message, Part, RestorePart, SAVED_BYTES, SavedRow, SavedStream,
     Section, Skipped, Value, Version, Versioned,
 };
 use ringpost_cluster::ring::PartitionId;
+use ringpost_common::error::{ErrorCode, Outcome};
+use ringpost_common::id::{RoomName, StreamKey};
+use ringpost_common::rpc::{self, Payload};
 use ringpost_engine::router::Router;
 use ringpost_engine::service::{NotReady, Readiness};
 use ringpost_protocol::api::Fault;

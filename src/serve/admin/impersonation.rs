@@ -8,12 +8,12 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use ringpost_base::error::{ErrorCode, Rejection};
-use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_base::limits::rate::{Bucket, Rate};
 use ringpost_base::util::lock::locked;
 use ringpost_chat::SendCondition;
 use ringpost_chat::features::member_check::MemberGrant;
+use ringpost_common::error::{ErrorCode, Rejection};
+use ringpost_common::id::{RoomName, StreamKey, UserId};
 use ringpost_engine::router::Router;
 use ringpost_engine::service::BackendService;
 use ringpost_engine::session::{Backend, moderation, required_action};

@@ -12,9 +12,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use ringpost_base::error::{ErrorCode, Rejection};
-use ringpost_base::id::{NodeId, StreamKey};
+use ringpost_base::id::NodeId;
 use ringpost_cluster::ring::view::MemberState;
+use ringpost_common::error::{ErrorCode, Rejection};
+use ringpost_common::id::StreamKey;
 use ringpost_engine::router::Router;
 use ringpost_messaging::subsystem::Links as _;
 use ringpost_protocol::inspect::{

@@ -59,9 +59,9 @@ pub use self::http::openapi_json;
 pub use self::impersonation::Impersonation;
 pub use self::page::{BASE_CSS, DOM_JS, FAVICON_SVG};
 use ringpost_archive::Archive;
-use ringpost_base::error::ErrorCode;
-use ringpost_base::metrics::gauges::Gauges;
 use ringpost_base::tls::Socket;
+use ringpost_common::error::ErrorCode;
+use ringpost_common::metrics::gauges::Gauges;
 use ringpost_engine::router::Router;
 use ringpost_engine::service::{BackendService, Readiness};
 use ringpost_net::credentials::{
@@ -130,39 +130,44 @@ impl Admin {
             pre_auth: None,
         };
         let unauthenticated = SharedPreAuthBudget::new(usize::MAX, usize::MAX);
-        accept_all(listener, counters, &self.tasks.stop, |stream, remote| {
-            let slot = Arc::clone(&slots).try_acquire_owned().ok();
-            if slot.is_none() {
-                counters.admin_connections_over_limit.inc();
-                tracing::debug!(%remote, "too many connections to the admin port");
-                if !unauthenticated.evict_oldest() {
-                    return;
+        accept_all(
+            listener,
+            &counters.shared,
+            &self.tasks.stop,
+            |stream, remote| {
+                let slot = Arc::clone(&slots).try_acquire_owned().ok();
+                if slot.is_none() {
+                    counters.shared.admin_connections_over_limit.inc();
+                    tracing::debug!(%remote, "too many connections to the admin port");
+                    if !unauthenticated.evict_oldest() {
+                        return;
+                    }
                 }
-            }
-            let mut connection = connection.clone();
-            let slots = Arc::clone(&slots);
-            connection.pre_auth = self
-                .api_keys
-                .as_ref()
-                .map(|_| Arc::new(PreAuthGuard::new(&unauthenticated)));
-            let evicted = connection
-                .pre_auth
-                .as_ref()
-                .map(|pre_auth| pre_auth.evicted().clone());
-            let serving = async move {
-                // If a connection was evicted above, wait for it to release its slot.
-                let _slot = match slot {
-                    None => slots.acquire_owned().await.ok(),
-                    slot => slot,
+                let mut connection = connection.clone();
+                let slots = Arc::clone(&slots);
+                connection.pre_auth = self
+                    .api_keys
+                    .as_ref()
+                    .map(|_| Arc::new(PreAuthGuard::new(&unauthenticated)));
+                let evicted = connection
+                    .pre_auth
+                    .as_ref()
+                    .map(|pre_auth| pre_auth.evicted().clone());
+                let serving = async move {
+                    // If a connection was evicted above, wait for it to release its slot.
+                    let _slot = match slot {
+                        None => slots.acquire_owned().await.ok(),
+                        slot => slot,
+                    };
+                    connection.accept(stream, remote).await;
                 };
-                connection.accept(stream, remote).await;
-            };
-            self.tasks.spawn(
-                evicted
-                    .unwrap_or_default()
-                    .run_until_cancelled_owned(serving),
-            );
-        })
+                self.tasks.spawn(
+                    evicted
+                        .unwrap_or_default()
+                        .run_until_cancelled_owned(serving),
+                );
+            },
+        )
         .await;
     }
 
@@ -209,7 +214,7 @@ impl Connection {
             Ok(Err(error)) => error.to_string(),
             Err(_) => format!("timed out after {TIMEOUT:?}"),
         };
-        self.admin.router.counters().admin_tls_errors.inc();
+        self.admin.router.counters().shared.admin_tls_errors.inc();
         tracing::debug!(%remote, error, "TLS handshake failed on the admin port");
     }
 
@@ -307,7 +312,7 @@ impl Connection {
             return Ok(page);
         }
         if !admin.is_open(&request) && permissions < Some(permissions::required(&request)) {
-            admin.router.counters().api_unauthorized.inc();
+            admin.router.counters().shared.api_unauthorized.inc();
             return Err(permission_error(permissions));
         }
         if centrifugo::method_of(request.uri().path()).is_some() {

@@ -1,17 +1,18 @@
-//! Collects the node and process readings for the metrics declared in [`ringpost_base::metrics`].
+//! Collects the node and process readings for the metrics declared in [`ringpost_common::metrics`].
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use ringpost_base::config::millis;
 use ringpost_base::metrics::exposition::Exposition;
-use ringpost_base::metrics::history::STEP;
-use ringpost_base::metrics::readings::NodeReadings;
 use ringpost_base::util::lock::locked;
 use ringpost_chat::Consumer;
-use ringpost_cluster::ring::view::{DiskState, Member, MemberState};
+use ringpost_cluster::ring::view::{Member, MemberState};
+use ringpost_common::metrics::history::STEP;
+use ringpost_common::metrics::readings::NodeReadings;
 use ringpost_engine::router::Router;
 use ringpost_engine::service::Readiness;
+use ringpost_map::advertised::DiskState;
 use ringpost_net::runtime::log_queue::dropped_lines;
 use ringpost_net::runtime::process::{count_open_files, read_process};
 

@@ -2,7 +2,7 @@
 
 use hyper::header::AUTHORIZATION;
 use hyper::{Method, Request};
-use ringpost_base::error::ErrorCode;
+use ringpost_common::error::ErrorCode;
 use ringpost_net::credentials::KeyPermissions;
 use ringpost_net::listen::browsers::OPEN_PATHS;
 use ringpost_protocol::api::Fault;

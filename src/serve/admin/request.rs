@@ -6,8 +6,8 @@ use axum::body::Body;
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use hyper::header::{CONTENT_TYPE, HeaderMap};
-use ringpost_base::error::ErrorCode;
-use ringpost_base::util::trace::TraceContext;
+use ringpost_common::error::ErrorCode;
+use ringpost_common::util::trace::TraceContext;
 use ringpost_protocol::api::{Fault, bad};
 use ringpost_protocol::websocket::handshake::single;
 

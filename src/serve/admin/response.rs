@@ -4,7 +4,7 @@ use axum::body::Body;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use hyper::header::{CACHE_CONTROL, CONTENT_TYPE};
-use ringpost_base::error::ErrorCode;
+use ringpost_common::error::ErrorCode;
 use ringpost_protocol::api::{Fault, reply};
 use ringpost_protocol::websocket::handshake::{error_headers, set_headers};
 use serde::Serialize;

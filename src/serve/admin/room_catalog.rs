@@ -8,7 +8,8 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use ringpost_archive::{Archive, ArchiveResult, ArchiveStore, READ_TIMEOUT};
-use ringpost_base::id::{NodeId, RoomName};
+use ringpost_base::id::NodeId;
+use ringpost_common::id::RoomName;
 use ringpost_engine::router::Router;
 use ringpost_protocol::inspect::{Inspection, RoomRange, RoomState, RoomSummary, RoomsInRange};
 use tokio::time::timeout;

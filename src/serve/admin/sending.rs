@@ -1,8 +1,8 @@
 //! The send path of the HTTP API.
 
 use futures_util::future::join_all;
-use ringpost_base::error::ErrorCode;
-use ringpost_base::util::trace::TraceContext;
+use ringpost_common::error::ErrorCode;
+use ringpost_common::util::trace::TraceContext;
 use ringpost_engine::router::Quota;
 use ringpost_protocol::api::submission::{Item, Rejected};
 use ringpost_protocol::client::Receipt;

@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_chat::{
     EventKind, FeedEvent, Key, MessageKey, MessageRecord, Millis, Offset, RoomImage, Row, Sequence,
     Version,
 };
 use ringpost_cluster::ring::PartitionId;
+use ringpost_common::id::{RoomName, StreamKey, UserId};
 use ringpost_messaging::feed::event_id;
 use serde::Serialize;
 

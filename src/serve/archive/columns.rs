@@ -6,12 +6,12 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
 
-use ringpost_base::id::{RoomName, SessionId, StreamKey, UserId};
 use ringpost_chat::features::room_data;
 use ringpost_chat::{
     Count, EpochId, Key, Mentions, Message, MessageRecord, MessageState, Meta, OFFSET_END,
     Permissions, Position, Reactions, Row, Sender, Value, Version,
 };
+use ringpost_common::id::{RoomName, SessionId, StreamKey, UserId};
 use ringpost_protocol::client::is_request_id;
 use ringpost_protocol::wire::Wire as _;
 use serde::{Deserialize, Serialize};

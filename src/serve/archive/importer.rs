@@ -5,8 +5,6 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use ringpost_base::config::millis;
-use ringpost_base::error::Outcome;
-use ringpost_base::id::{RoomName, StreamKey};
 use ringpost_base::util::lock::locked;
 use ringpost_chat::Sequence;
 use ringpost_chat::features::archive_sync;
@@ -14,6 +12,8 @@ use ringpost_chat::features::import::{
     Comparison, Imported, Plan, Portion, Reservation, Term, Ticket, build,
 };
 use ringpost_cluster::ring::PartitionId;
+use ringpost_common::error::Outcome;
+use ringpost_common::id::{RoomName, StreamKey};
 use tokio::sync::oneshot;
 
 use super::batch::Logged;

@@ -40,8 +40,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
-use ringpost_base::id::{RoomName, StreamKey};
 use ringpost_base::util::lock::locked;
+use ringpost_common::id::{RoomName, StreamKey};
 use ringpost_engine::router::{ArchiveRequest, Router};
 use tokio::sync::mpsc;
 use tokio::time::timeout;

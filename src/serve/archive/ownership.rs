@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
-use ringpost_base::config::Config;
 use ringpost_chat::features::archive_sync;
+use ringpost_common::config::Config;
 use ringpost_engine::router::Router;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep};

@@ -3,9 +3,9 @@
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use ringpost_base::id::UserId;
 use ringpost_base::util::lock::locked;
 use ringpost_base::util::map::Map;
+use ringpost_common::id::UserId;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout_at};
 

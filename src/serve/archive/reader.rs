@@ -10,8 +10,6 @@ use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use ringpost_base::config::millis;
-use ringpost_base::error::Outcome;
-use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_base::util::lock::locked;
 use ringpost_chat::SavedStream;
 use ringpost_chat::features::activation::{self, Load};
@@ -27,6 +25,8 @@ use ringpost_chat::{
     Section, Sequence, Version,
 };
 use ringpost_cluster::ring::PartitionId;
+use ringpost_common::error::Outcome;
+use ringpost_common::id::{RoomName, StreamKey, UserId};
 use ringpost_engine::router::ArchiveRequest;
 use ringpost_engine::router::Continuation;
 use ringpost_messaging::delivery::pages::{ReadHistory, archive_answer};

@@ -4,11 +4,11 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
-use ringpost_base::id::RoomName;
 use ringpost_base::util::lock::locked;
 use ringpost_chat::Sequence;
 use ringpost_chat::features::import::Term;
 use ringpost_cluster::ring::PartitionId;
+use ringpost_common::id::RoomName;
 use ringpost_engine::router::{ArchivePort, Router};
 use ringpost_net::runtime::log_throttle::LogThrottle;
 use tokio::sync::{Notify, oneshot};

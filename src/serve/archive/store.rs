@@ -4,7 +4,6 @@
 //! that the conformance suite checks. `docs/internals/passivation.md` explains the protocol.
 
 use async_trait::async_trait;
-use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_chat::features::archive_sync::Fence;
 use ringpost_chat::features::backup::recall::{RecallQuery, Recalled};
 use ringpost_chat::{
@@ -12,6 +11,7 @@ use ringpost_chat::{
     PageQuery, Position, Sequence, SortKey, Version,
 };
 use ringpost_cluster::ring::PartitionId;
+use ringpost_common::id::{RoomName, StreamKey, UserId};
 use ringpost_messaging::limits::cpu::CpuCounter;
 
 use super::batch::Batch;

@@ -7,9 +7,9 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use ringpost_base::id::{RoomName, StreamKey};
 use ringpost_chat::{Millis, Sequence};
 use ringpost_cluster::ring::PartitionId;
+use ringpost_common::id::{RoomName, StreamKey};
 
 use super::batch::{Advance, Logged};
 

@@ -7,12 +7,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use ringpost_base::id::{RoomName, StreamKey};
 use ringpost_base::util::lock::locked;
 use ringpost_chat::features::archive_sync;
 use ringpost_chat::features::import::Term;
 use ringpost_chat::{Consumer, FeedEvent, Sequence};
 use ringpost_cluster::ring::PartitionId;
+use ringpost_common::id::{RoomName, StreamKey};
 use ringpost_engine::router::{FeedReader, TICK};
 use ringpost_messaging::feed::{Health, QueueConfig, Response};
 use ringpost_net::runtime::random;

@@ -28,9 +28,9 @@ use std::time::Instant;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use ringpost_base::error::{CloseCode, ErrorCode, Rejection};
-use ringpost_base::id::{RoomName, SessionId, StreamKey, UserId};
 use ringpost_base::util::hidden::Hidden;
+use ringpost_common::error::{CloseCode, ErrorCode, Rejection};
+use ringpost_common::id::{RoomName, SessionId, StreamKey, UserId};
 use ringpost_engine::clock::NodeClock;
 use ringpost_messaging::auth::access::Access;
 use ringpost_net::runtime::random;

@@ -12,10 +12,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use ringpost_base::config::Config;
-use ringpost_base::error::{CloseCode, ErrorCode};
-use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_chat::Resume;
+use ringpost_common::config::Config;
+use ringpost_common::error::{CloseCode, ErrorCode};
+use ringpost_common::id::{RoomName, StreamKey, UserId};
 use ringpost_engine::router::{Recovery, Router, SessionConfig};
 use ringpost_frontend::admitted::Admitted;
 use ringpost_frontend::authenticate::{AuthError, Authenticated, Credentials};
@@ -237,7 +237,7 @@ impl Handshake {
         } else {
             StaleRooms::new(positions.iter().map(|(room, _)| room))
         };
-        let budget = PositionBudget::new(self.format, config.limits.header_bytes_max);
+        let budget = PositionBudget::new(self.format, config.connections.header_bytes_max);
         let options = principal.claims.iter().flat_map(|claims| claims.subs());
         let joins = rooms.into_iter().map(|room| {
             let since = connect.subs.get(room.as_str()).and_then(recovers_from);

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use ringpost_base::error::{ErrorCode, Rejection};
+use ringpost_common::error::{ErrorCode, Rejection};
 use ringpost_protocol::client::centrifugo::proto;
 use ringpost_protocol::client::centrifugo::{UNKNOWN_CHANNEL, UNRECOVERABLE_POSITION};
 

@@ -4,7 +4,7 @@
 use bytes::{Buf as _, Bytes};
 use memchr::memchr2;
 use prost::Message as _;
-use ringpost_base::error::CloseCode;
+use ringpost_common::error::CloseCode;
 use ringpost_protocol::client::centrifugo::proto::{Command, Reply};
 use ringpost_protocol::client::json::objects;
 use ringpost_protocol::websocket::frame;

@@ -4,7 +4,7 @@
 //! after the node has accepted the session and joined both the token's rooms and the user's
 //! conversations.
 
-use ringpost_base::id::{RoomName, StreamKey};
+use ringpost_common::id::{RoomName, StreamKey};
 use ringpost_messaging::auth::login::SubscriptionOptions;
 use ringpost_protocol::client::centrifugo::channel_name;
 use ringpost_protocol::client::centrifugo::proto::{self, ConnectResult, SubscribeResult};

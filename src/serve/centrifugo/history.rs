@@ -5,8 +5,8 @@
 
 use std::borrow::Cow;
 
-use ringpost_base::error::ErrorCode;
-use ringpost_base::id::{RoomName, StreamKey};
+use ringpost_common::error::ErrorCode;
+use ringpost_common::id::{RoomName, StreamKey};
 use ringpost_protocol::client::centrifugo::proto::{self, HistoryRequest};
 use ringpost_protocol::client::centrifugo::{HistoryError, HistoryReader};
 use ringpost_protocol::client::{Messages, PAGE_MESSAGES_MAX, Request};

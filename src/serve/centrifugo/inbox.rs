@@ -13,8 +13,8 @@
 
 use std::time::{Duration, Instant};
 
-use ringpost_base::id::StreamKey;
 use ringpost_chat::{Position, Resume};
+use ringpost_common::id::StreamKey;
 use ringpost_engine::clock::NodeClock;
 use ringpost_protocol::client::centrifugo::proto;
 use ringpost_protocol::client::presence::ClientChanges;

@@ -2,9 +2,9 @@
 //! is a [`Reply`] without an ID.
 
 use bytes::Bytes;
-use ringpost_base::error::ErrorCode;
-use ringpost_base::id::{RoomName, SessionId, StreamKey};
 use ringpost_chat::Position;
+use ringpost_common::error::ErrorCode;
+use ringpost_common::id::{RoomName, SessionId, StreamKey};
 use ringpost_protocol::client::centrifugo::proto::{self, Push, Reply};
 use ringpost_protocol::client::centrifugo::{channel_name, error_number, publication_tags};
 use ringpost_protocol::client::json::objects::{self, Object, ReactionFields};

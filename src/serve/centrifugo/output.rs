@@ -4,9 +4,9 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use ringpost_base::error::CloseCode;
-use ringpost_base::id::StreamKey;
 use ringpost_chat::Position;
+use ringpost_common::error::CloseCode;
+use ringpost_common::id::StreamKey;
 use ringpost_protocol::client::centrifugo::proto;
 use ringpost_protocol::client::presence::ClientChanges;
 use ringpost_protocol::client::{Abort, Close, Shared, StoredMessages, TransientMessages};

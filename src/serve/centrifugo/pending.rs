@@ -9,7 +9,7 @@ use std::borrow::Cow;
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 
-use ringpost_base::id::RoomName;
+use ringpost_common::id::RoomName;
 use ringpost_protocol::client::RequestId;
 
 use super::errors::ProtocolError;

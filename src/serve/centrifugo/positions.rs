@@ -14,8 +14,8 @@
 use std::collections::HashSet;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
-use ringpost_base::id::RoomName;
 use ringpost_chat::{Position, Resume};
+use ringpost_common::id::RoomName;
 use ringpost_protocol::client::StoredMessage;
 use ringpost_protocol::client::centrifugo::parse_position;
 use ringpost_protocol::client::centrifugo::proto::SubscribeRequest;

@@ -2,7 +2,7 @@
 
 use std::ops::RangeInclusive;
 
-use ringpost_base::error::ErrorCode;
+use ringpost_common::error::ErrorCode;
 use ringpost_protocol::client::centrifugo::{error_number, proto};
 use ringpost_protocol::client::json::conversations::RoomList;
 use ringpost_protocol::client::json::receipts::Success;

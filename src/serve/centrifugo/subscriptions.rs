@@ -49,9 +49,9 @@
 
 use std::collections::HashMap;
 
-use ringpost_base::error::Rejection;
-use ringpost_base::id::{RoomName, StreamKey};
 use ringpost_chat::{Position, Resume};
+use ringpost_common::error::Rejection;
+use ringpost_common::id::{RoomName, StreamKey};
 use ringpost_protocol::client::centrifugo::proto::{SubscribeRequest, SubscribeResult};
 use ringpost_protocol::client::presence::ClientChanges;
 use ringpost_protocol::client::room::Start;

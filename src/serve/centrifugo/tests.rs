@@ -18,10 +18,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message as _;
-use ringpost_base::config::Config;
-use ringpost_base::error::{CloseCode, ErrorCode, Rejection};
-use ringpost_base::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
+use ringpost_base::id::NodeId;
 use ringpost_chat::{EpochId, Position, Resume};
+use ringpost_common::config::Config;
+use ringpost_common::error::{CloseCode, ErrorCode, Rejection};
+use ringpost_common::id::{RoomName, SessionId, StreamKey, UserId};
 use ringpost_engine::clock::NodeClock;
 use ringpost_messaging::auth::login::{LoginHeaders, OptionError, Principal, SessionClaims};
 use ringpost_net::runtime::clock::{Clock, SystemClock};
@@ -1278,7 +1279,7 @@ fn conversations_and_token_channels_share_one_deduplicated_join() {
 #[test]
 fn recoverable_conversations_are_limited_by_the_position_budget() {
     let mut config = config();
-    config.limits.header_bytes_max = 600;
+    config.connections.header_bytes_max = 600;
     let mut client = TestClient::new(Format::EventStream, &json!({}), &json!({}), &config);
     client
         .protocol

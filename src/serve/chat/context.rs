@@ -3,11 +3,12 @@
 use std::ops::Deref;
 use std::time::Duration;
 
-use ringpost_base::config::{Shares, millis};
-use ringpost_base::id::StreamKey;
-use ringpost_base::metrics::counters::Counters;
+use ringpost_base::config::millis;
 use ringpost_cluster::ring::PartitionId;
 use ringpost_cluster::ring::view::Member;
+use ringpost_common::config::Shares;
+use ringpost_common::id::StreamKey;
+use ringpost_common::metrics::counters::Counters;
 use ringpost_replication::Millis;
 
 use crate::model::Consumer;

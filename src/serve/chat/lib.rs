@@ -70,7 +70,7 @@ mod state;
 mod store;
 mod transaction;
 
-pub use ringpost_base::error::MessageState;
+pub use ringpost_common::error::MessageState;
 pub use ringpost_replication::{Epoch, EpochId, History, Millis, Offset, Position, Process};
 
 pub use self::context::{Context, FeedConfig, PartitionConfig};

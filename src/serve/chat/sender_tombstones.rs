@@ -19,9 +19,9 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use ringpost_base::id::{StreamKey, UserId};
-use ringpost_base::rpc::safe_integer;
 use ringpost_base::util::lock::locked;
+use ringpost_common::id::{StreamKey, UserId};
+use ringpost_common::rpc::safe_integer;
 use ringpost_replication::Millis;
 use serde::{Deserialize, Serialize};
 

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use ringpost_base::error::Outcome;
-use ringpost_base::id::RoomName;
-use ringpost_base::id::StreamKey;
-use ringpost_base::rpc::Call;
 use ringpost_cluster::ring::PartitionId;
+use ringpost_common::error::Outcome;
+use ringpost_common::id::RoomName;
+use ringpost_common::id::StreamKey;
+use ringpost_common::rpc::Call;
 use ringpost_replication::Position;
 use ringpost_replication::{Journal, Millis, Offset, Partition, Step, Touched};
 

@@ -6,10 +6,10 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use ringpost_base::id::NodeId;
-use ringpost_cluster::map::bootstrap::{BootstrapRequest, BootstrapResponse};
-use ringpost_cluster::map::{MapId, MapState, Record};
 use ringpost_engine::router::Router;
 use ringpost_links::MapService;
+use ringpost_map::bootstrap::{BootstrapRequest, BootstrapResponse};
+use ringpost_map::{MapId, MapState, Record};
 use ringpost_protocol::wire::proto::RawBytes;
 use tokio::sync::{mpsc, oneshot, watch};
 use tonic::Status;

@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use ringpost_base::rpc::Payload;
+use ringpost_common::rpc::Payload;
 use ringpost_engine::router::Router;
 use ringpost_net::runtime::supervisor::propagate_panic;
 use ringpost_storage::SLOW_WRITE_TIMEOUT;

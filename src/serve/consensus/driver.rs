@@ -27,14 +27,15 @@ use std::time::Duration;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use ringpost_base::id::NodeId;
 use ringpost_base::util::lock::locked;
-use ringpost_cluster::map::bootstrap::{
+use ringpost_cluster::ring::view::{MemberState, View};
+use ringpost_map::advertised::DiskState;
+use ringpost_map::bootstrap::{
     AcceptorState, AdoptReason, Bootstrap, BootstrapRequest, BootstrapResponse, Environment, Head,
     Log, MapSnapshot, Output,
 };
-use ringpost_cluster::map::identity::ClusterIdentity;
-use ringpost_cluster::map::voters::Voter;
-use ringpost_cluster::map::{Blockers, MapState, Record};
-use ringpost_cluster::ring::view::{DiskState, MemberState, View};
+use ringpost_map::identity::ClusterIdentity;
+use ringpost_map::voters::Voter;
+use ringpost_map::{Blockers, MapState, Record};
 use ringpost_net::peer::SeedAddresses;
 use ringpost_net::runtime::tasks::Tasks;
 use ringpost_storage::map_files::Condition;

@@ -10,8 +10,8 @@ use openraft::{Instant as _, LinearizerOption, Raft, RaftMetrics, ServerState, S
 use ringpost_base::config::millis;
 use ringpost_base::id::NodeId;
 use ringpost_base::util::lock::locked;
-use ringpost_cluster::map::voters::Voter;
-use ringpost_cluster::map::{
+use ringpost_map::voters::Voter;
+use ringpost_map::{
     DirectoryToken, EntriesSummary, LEASE, MEMBERS_MAX, MapChange, MapId, Reason, Record, Token,
 };
 use tokio::sync::watch;
@@ -79,12 +79,12 @@ pub(super) struct RaftInstance {
     /// Whether the node's real voter is paused because it cannot write its log. The node then
     /// follows the map as an in-memory learner under a new identity, which is never promoted.
     pub is_temporary: bool,
-    /// See [`ringpost_cluster::map::Provenance::voter_tag`]. `None` on a diskless node.
+    /// See [`ringpost_map::Provenance::voter_tag`]. `None` on a diskless node.
     pub voter_tag: Option<u64>,
-    /// See [`ringpost_cluster::map::Registration`].
+    /// See [`ringpost_map::Registration`].
     pub token: Token,
     pub inherited: Vec<DirectoryToken>,
-    /// See [`ringpost_cluster::map::MapState`].
+    /// See [`ringpost_map::MapState`].
     pub maps_abandoned: u32,
     pub raft: Raft<Types, Store>,
     pub store: Store,

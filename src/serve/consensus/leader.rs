@@ -18,12 +18,10 @@ use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::{ChangeMembers, Instant as _, ServerState};
 use rand::seq::IteratorRandom as _;
 use ringpost_base::id::NodeId;
-use ringpost_cluster::map::bootstrap::MapSnapshot;
-use ringpost_cluster::map::voters::{
-    Candidate, Electorate, Eligibility, Health, Voter, choose_voters,
-};
-use ringpost_cluster::map::{Coordinator, PartitionMap};
 use ringpost_cluster::ring::view::{MemberState, View};
+use ringpost_map::bootstrap::MapSnapshot;
+use ringpost_map::voters::{Candidate, Electorate, Eligibility, Health, Voter, choose_voters};
+use ringpost_map::{Coordinator, PartitionMap};
 use ringpost_net::runtime::supervisor::propagate_panic;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};

@@ -1,6 +1,6 @@
 //! Replicates the partition map between nodes with Raft, using openraft.
 //!
-//! [`ringpost_cluster::map`] contains the state machine and all policy. This crate supplies the
+//! [`ringpost_map`] contains the state machine and all policy. This crate supplies the
 //! I/O: Raft's storage and network, the timers, and the tasks that drive them.
 //! `docs/internals/replication.md` specifies the protocol.
 //!
@@ -59,10 +59,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ringpost_base::id::NodeId;
-use ringpost_cluster::map::{Coverage, ExclusiveResources, MapState, Record, Registration};
 use ringpost_cluster::ring::view::{MemberState, View};
 use ringpost_engine::router::Router;
 use ringpost_links::{MapCalls, MapService, Peers};
+use ringpost_map::{Coverage, ExclusiveResources, MapState, Record, Registration};
 use ringpost_net::peer::SeedAddresses;
 use ringpost_net::runtime::tasks::Tasks;
 use ringpost_storage::map_files::{Condition, MapFiles};

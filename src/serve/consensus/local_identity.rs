@@ -1,9 +1,9 @@
 //! Tracks this process's cluster ID, and the tokens by which the map recognizes its data directory.
 
-use ringpost_cluster::map::bootstrap::AcceptorState;
-use ringpost_cluster::map::identity::{ClusterIdentity, directory_in};
-use ringpost_cluster::map::{DirectoryToken, MapId, PartitionMap, Provenance, Token, tokens_with};
 use ringpost_engine::router::Router;
+use ringpost_map::bootstrap::AcceptorState;
+use ringpost_map::identity::{ClusterIdentity, directory_in};
+use ringpost_map::{DirectoryToken, MapId, PartitionMap, Provenance, Token, tokens_with};
 use ringpost_storage::map_files::DirectoryIdentity;
 
 /// This process's identity within its cluster. It is reset when the process moves to another
@@ -14,7 +14,7 @@ pub(super) struct LocalIdentity {
     pub inherited: Vec<DirectoryToken>,
     /// The identity to persist in the data directory. It has no tokens on a diskless node.
     pub directory: DirectoryIdentity,
-    /// See [`ringpost_cluster::map::MapState::maps_abandoned`].
+    /// See [`ringpost_map::MapState::maps_abandoned`].
     pub maps_abandoned: u32,
     /// See [`ClusterIdentity::disowned`].
     pub disowned: Option<MapId>,

@@ -5,9 +5,9 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use openraft::EntryPayload;
-use ringpost_base::rpc::{self, DecodeError};
-use ringpost_cluster::map::MapChange;
-use ringpost_cluster::map::bootstrap::{AcceptorState, Head, MapSnapshot};
+use ringpost_common::rpc::{self, DecodeError};
+use ringpost_map::MapChange;
+use ringpost_map::bootstrap::{AcceptorState, Head, MapSnapshot};
 use ringpost_storage::map_files::{Condition, SavedLog};
 use serde::{Deserialize, Serialize};
 

@@ -17,7 +17,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use ringpost_base::id::NodeId;
-use ringpost_cluster::map::{LEASE, MapState, PartitionMap, Registration};
+use ringpost_map::{LEASE, MapState, PartitionMap, Registration};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 use tonic::{Code, Status};

@@ -1,4 +1,4 @@
-//! The consensus RPCs, which are encoded as `MessagePack`. See [`ringpost_base::rpc`] for how to
+//! The consensus RPCs, which are encoded as `MessagePack`. See [`ringpost_common::rpc`] for how to
 //! extend them.
 
 use openraft::raft::{
@@ -6,10 +6,10 @@ use openraft::raft::{
     VoteResponse,
 };
 use ringpost_base::id::Generation;
-use ringpost_base::rpc::{self, DecodeError, Portable, are_safe};
-use ringpost_cluster::map::bootstrap::{BootstrapRequest, BootstrapResponse, MapSnapshot};
-use ringpost_cluster::map::voters::Voter;
-use ringpost_cluster::map::{Incarnation, MapId, Record, Token};
+use ringpost_common::rpc::{self, DecodeError, Portable, are_safe};
+use ringpost_map::bootstrap::{BootstrapRequest, BootstrapResponse, MapSnapshot};
+use ringpost_map::voters::Voter;
+use ringpost_map::{Incarnation, MapId, Record, Token};
 use ringpost_protocol::wire::proto::RawBytes;
 use serde::{Deserialize, Serialize};
 

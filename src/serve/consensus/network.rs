@@ -11,10 +11,10 @@ use openraft::raft::{
 };
 use openraft::{OptionalSend, RaftNetworkFactory, RaftNetworkV2};
 use ringpost_base::id::NodeId;
-use ringpost_cluster::map::voters::Voter;
-use ringpost_cluster::map::{MapId, PartitionMap};
 use ringpost_cluster::ring::view::View;
 use ringpost_links::MapCalls;
+use ringpost_map::voters::Voter;
+use ringpost_map::{MapId, PartitionMap};
 use ringpost_net::runtime::supervisor::propagate_panic;
 use tokio::sync::watch;
 use tonic::Status;

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use openraft::impls::leader_id_adv::LeaderId;
 use openraft::{AsyncRuntime, EntryPayload, OptionalSend, TokioRuntime};
-use ringpost_base::rpc::are_safe;
-use ringpost_cluster::map::bootstrap::{Head, LogPosition, MapSnapshot};
-use ringpost_cluster::map::voters::{Electorate, Voter};
-use ringpost_cluster::map::{MapChange, PartitionMap, Record};
+use ringpost_common::rpc::are_safe;
+use ringpost_map::bootstrap::{Head, LogPosition, MapSnapshot};
+use ringpost_map::voters::{Electorate, Voter};
+use ringpost_map::{MapChange, PartitionMap, Record};
 use serde::{Deserialize, Serialize};
 use tracing::instrument::{WithDispatch, WithSubscriber as _};
 

@@ -9,10 +9,10 @@ use std::sync::{Arc, Mutex};
 use futures_util::{Stream, TryStreamExt as _};
 use openraft::storage::{EntryResponder, IOFlushed, RaftLogStorage, RaftStateMachine};
 use openraft::{LogState, OptionalSend, RaftLogReader, RaftSnapshotBuilder};
-use ringpost_base::metrics::counters::Counters;
 use ringpost_base::util::lock::locked;
-use ringpost_cluster::map::bootstrap::{AcceptorState, MapSnapshot};
-use ringpost_cluster::map::{MapChange, PartitionMap};
+use ringpost_common::metrics::counters::Counters;
+use ringpost_map::bootstrap::{AcceptorState, MapSnapshot};
+use ringpost_map::{MapChange, PartitionMap};
 use tokio::sync::watch;
 
 use super::disk::{Disk, Job, Write};

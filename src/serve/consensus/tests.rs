@@ -11,14 +11,14 @@ use std::sync::Arc;
 use openraft::EntryPayload;
 use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest, VoteResponse};
 use ringpost_base::id::Generation;
-use ringpost_base::rpc::{self, DecodeError, Portable};
-use ringpost_cluster::map::bootstrap::{
+use ringpost_common::rpc::{self, DecodeError, Portable};
+use ringpost_map::bootstrap::{
     AcceptorState, Ballot, BootstrapRequest, BootstrapResponse, Head, KnownMap, Lineage,
     LogPosition, MapSnapshot, Plan, Promise, Proposal, Report,
 };
-use ringpost_cluster::map::fixture::node;
-use ringpost_cluster::map::voters::{Electorate, Voter};
-use ringpost_cluster::map::{Incarnation, MapId, PartitionMap, Record, Token, tokens_with};
+use ringpost_map::fixture::node;
+use ringpost_map::voters::{Electorate, Voter};
+use ringpost_map::{Incarnation, MapId, PartitionMap, Record, Token, tokens_with};
 use ringpost_storage::map_files::{Condition, SavedLog};
 
 use super::log::{RaftLog, RecoveredLog, Saved, to_file};

@@ -149,23 +149,23 @@ impl Server {
     /// Counts and logs (with throttling) a rejection due to `limit`, and returns the error to send.
     pub fn reject(&self, remote: SocketAddr, limit: Limit) -> HandshakeError {
         let counters = self.router.counters();
-        let limits = &self.config.limits;
+        let limits = &self.config.connections;
         let per_address = limits.connections_per_address_max;
         let (counter, setting, status, message) = match limit {
             Limit::Node => (
-                &counters.connections_over_limit,
+                &counters.shared.connections_over_limit,
                 format!("--max-connections = {}", limits.connections_max),
                 503,
                 "this node has reached its connection limit: try another node, or retry later",
             ),
             Limit::Address => (
-                &counters.connections_over_address_limit,
+                &counters.shared.connections_over_address_limit,
                 format!("--max-connections-per-address = {per_address}"),
                 429,
                 "this address has reached its connection limit: try again later",
             ),
             Limit::Rate => (
-                &counters.handshakes_over_rate,
+                &counters.shared.handshakes_over_rate,
                 format!("--handshake-rate = {}", limits.handshake_rate),
                 429,
                 "too many handshakes or lookups from this address: try again in a second",

@@ -1,8 +1,8 @@
 //! Client authentication. Every protocol and transport goes through [`Admitted::authenticate`].
 
 use hyper::HeaderMap;
-use ringpost_base::error::ErrorCode;
-use ringpost_base::id::UserId;
+use ringpost_common::error::ErrorCode;
+use ringpost_common::id::UserId;
 use ringpost_engine::session::KeySource as _;
 use ringpost_messaging::auth::login::{
     BadTicket, ConnectionToken, LoginDetails, LoginHeaders, Principal, TokenError,

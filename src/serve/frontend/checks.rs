@@ -3,8 +3,9 @@
 use hyper::header::{HOST, ORIGIN};
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Response};
-use ringpost_base::id::{Quoted, UserId};
+use ringpost_base::id::Quoted;
 use ringpost_base::util::lock::locked;
+use ringpost_common::id::UserId;
 use ringpost_engine::router::Slot;
 use ringpost_net::listen::browsers;
 use ringpost_protocol::websocket::handshake::{self, HandshakeError, origin, set_headers};

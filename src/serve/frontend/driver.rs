@@ -45,7 +45,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use ringpost_base::error::{CloseCode, ErrorCode};
+use ringpost_common::error::{CloseCode, ErrorCode};
 use ringpost_engine::handler::{Session as HandlerSession, bind};
 use ringpost_engine::router::{Session, SessionConfig, Slot};
 use ringpost_engine::session::{BACKPRESSURE_BYTES, ClientSession, welcome_delay};
@@ -104,7 +104,7 @@ pub fn spawn(
             Box::pin(sleep(delay)).await;
         }
         let stage = Stage::Waiting {
-            until: Instant::now() + server.config.limits.handshake_timeout,
+            until: Instant::now() + server.config.connections.handshake_timeout,
         };
         let timer = pin!(sleep_until(Instant::now()));
         let mut driver = ConnectionDriver {

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use hyper::Response;
 use hyper::body::Incoming;
 use hyper::http::request::Parts;
-use ringpost_base::config::Compression;
+use ringpost_common::config::Compression;
 use ringpost_protocol::websocket::frame::Deflate;
 use ringpost_protocol::websocket::handshake::{self, Upgrade};
 

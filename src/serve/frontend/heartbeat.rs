@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use ringpost_base::config::Limits;
+use ringpost_common::config::Limits;
 use ringpost_net::runtime::random;
 use tokio::time::Instant;
 
@@ -67,8 +67,8 @@ fn interval(limits: &Limits) -> Duration {
 
 #[cfg(test)]
 mod tests {
-    use ringpost_base::config::Config;
     use ringpost_base::id::NodeId;
+    use ringpost_common::config::Config;
 
     use super::*;
 

@@ -85,7 +85,7 @@ async fn serve_requests<S: Stream>(
     let accepted = Mutex::new(None);
     let has_request = AtomicBool::new(false);
     let session_end = Mutex::new(None);
-    let limits = &client.server.config.limits;
+    let limits = &client.server.config.connections;
     let start = Instant::now();
     let limit = limits.handshake_timeout * HANDSHAKE_TIMEOUTS_MAX;
     let service = service_fn(|request: Request<Incoming>| {

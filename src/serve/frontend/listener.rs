@@ -29,13 +29,18 @@ impl Server {
     /// Serves clients until the node stops.
     pub async fn run(self: Arc<Self>, listener: TcpListener, endpoints: Endpoints) {
         let counters = self.router.counters();
-        accept_all(listener, counters, &self.tasks.stop, |stream, remote| {
-            counters.connections.inc();
-            limit_unsent_bytes(&stream);
-            if let Some(client) = Admitted::new(&self, remote) {
-                self.tasks.spawn(client.serve(stream, endpoints));
-            }
-        })
+        accept_all(
+            listener,
+            &counters.shared,
+            &self.tasks.stop,
+            |stream, remote| {
+                counters.shared.connections.inc();
+                limit_unsent_bytes(&stream);
+                if let Some(client) = Admitted::new(&self, remote) {
+                    self.tasks.spawn(client.serve(stream, endpoints));
+                }
+            },
+        )
         .await;
     }
 
@@ -47,7 +52,7 @@ impl Server {
         endpoints: Endpoints,
     ) {
         if let Some(client) = Admitted::new(self, remote) {
-            let deadline = Instant::now() + self.config.limits.handshake_timeout;
+            let deadline = Instant::now() + self.config.connections.handshake_timeout;
             self.tasks
                 .spawn(http::serve(client, stream, endpoints, deadline));
         }
@@ -66,7 +71,7 @@ impl Server {
 impl Admitted {
     async fn serve(mut self: Box<Self>, mut stream: TcpStream, endpoints: Endpoints) {
         let server = Arc::clone(&self.server);
-        let deadline = Instant::now() + server.config.limits.handshake_timeout;
+        let deadline = Instant::now() + server.config.connections.handshake_timeout;
         if let Ok(true) = timeout_at(deadline, has_proxy_header(&stream)).await {
             if !is_in(&server.config.trusted_proxies, self.remote.ip()) {
                 server.reject_proxy_header(self.remote, &UNTRUSTED);
@@ -90,7 +95,7 @@ impl Admitted {
         let Some(tls) = &server.tls else {
             return http::serve(self, stream, endpoints, deadline).await;
         };
-        let tls_errors = &server.router.counters().tls_errors;
+        let tls_errors = &server.router.counters().shared.tls_errors;
         if timeout_at(deadline, speaks_plain_http(&stream)).await == Ok(true) {
             tls_errors.inc();
             return reject(stream, PLAIN_HTTP).await;

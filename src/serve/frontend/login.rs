@@ -9,7 +9,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use ringpost_base::error::CloseCode;
+use ringpost_common::error::CloseCode;
 use ringpost_protocol::websocket::frame::{Decoder, Deflate, Event, FrameLimits};
 use tokio::time::timeout;
 use tokio_util::io::InspectReader;
@@ -57,7 +57,7 @@ pub async fn serve<S: Stream>(
 ) {
     let mut received = Vec::from(received);
     let mut decoder = Decoder::new(deflate.is_some());
-    let handshake_timeout = client.server.config.limits.handshake_timeout;
+    let handshake_timeout = client.server.config.connections.handshake_timeout;
     let limits = login.first_limits(&client.server.frames);
     let first = first_message(&client, &limits, &mut stream, &mut decoder, &mut received);
     // Wait for the first message, then authenticate it. `None` means that the client has gone, so

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{Either, Full};
 use hyper::{Response, StatusCode};
-use ringpost_base::upgrade::CLOSE_CODE_HEADER;
+use ringpost_common::upgrade::CLOSE_CODE_HEADER;
 use ringpost_protocol::websocket::handshake::{self, HandshakeError, set_headers};
 
 /// The `Content-Type` header for plain text.

@@ -2,9 +2,9 @@
 
 use std::sync::{Arc, Mutex, Once};
 
-use ringpost_base::config::Config;
 use ringpost_base::limits::admission::Admission;
 use ringpost_base::limits::rate::Bucket;
+use ringpost_common::config::Config;
 use ringpost_engine::handler::{Handle, Handler};
 use ringpost_engine::router::Router;
 use ringpost_engine::service::Readiness;

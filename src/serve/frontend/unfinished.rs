@@ -93,6 +93,6 @@ pub async fn read_body(
         }
         Ok(read.into())
     };
-    let read = timeout(client.server.config.limits.handshake_timeout, reading).await;
+    let read = timeout(client.server.config.connections.handshake_timeout, reading).await;
     read.map_err(|_| HandshakeError::new(408, "the request did not arrive in time"))?
 }

@@ -287,8 +287,8 @@ mod tests {
     use std::time::Duration;
 
     use hyper::HeaderMap;
-    use ringpost_base::id::UserId;
     use ringpost_chat::Meta;
+    use ringpost_common::id::UserId;
     use ringpost_protocol::client::json::{self, JsonProtocol};
     use ringpost_protocol::client::{
         Abort, Decoded, Outgoing, RawMessage, Recipient, Reply, RequestLimits, Shared,

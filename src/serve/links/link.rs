@@ -40,11 +40,11 @@ use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
 use futures_util::stream::{self, BoxStream, StreamExt as _};
-use ringpost_base::error::Outcome;
 use ringpost_base::id::{NodeId, Quoted};
 use ringpost_base::util::backoff::Backoff;
 use ringpost_base::util::lock::locked;
-use ringpost_base::util::span;
+use ringpost_common::error::Outcome;
+use ringpost_common::util::span;
 use ringpost_engine::router::{PeerLink, ReplyQueue, Topology};
 use ringpost_messaging::auth::login::TicketKey;
 use ringpost_net::peer::REASON_CHARS_MAX;

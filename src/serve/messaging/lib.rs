@@ -60,7 +60,8 @@ pub mod subsystem;
 #[cfg(test)]
 mod tests;
 
-use ringpost_base::id::{NodeId, StreamKey};
+use ringpost_base::id::NodeId;
+use ringpost_common::id::StreamKey;
 
 use ringpost_chat::{COMMANDS, Handler};
 

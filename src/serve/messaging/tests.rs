@@ -4,12 +4,12 @@
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
-use ringpost_base::id::{RoomName, StreamKey, UserId};
-use ringpost_base::rpc::{Payload, Portable, Rpc as _};
 use ringpost_chat::features::member_check::{MemberCheck, MemberGrant};
 use ringpost_chat::{
     COMMANDS, EpochId, MessageName, Permissions, Position, StreamHistory, Version,
 };
+use ringpost_common::id::{RoomName, StreamKey, UserId};
+use ringpost_common::rpc::{Payload, Portable, Rpc as _};
 use ringpost_protocol::client::{Messages, Page};
 use ringpost_protocol::link::catalog::RPCS;
 

@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ringpost_base::id::NodeId;
-use ringpost_cluster::map::{Entry, PartitionMap};
 use ringpost_cluster::ring::view::View;
+use ringpost_map::{Entry, PartitionMap};
 
 use crate::placement::Placement;
 use crate::step::IncarnationStatus;

@@ -3,12 +3,13 @@
 
 use std::time::Duration;
 
-use ringpost_base::config::{MinCopies, millis};
-use ringpost_base::error::Outcome;
-use ringpost_cluster::epoch::Process;
-use ringpost_cluster::map::{Entry, PartitionMap};
+use ringpost_base::config::millis;
 use ringpost_cluster::ring::PartitionId;
 use ringpost_cluster::ring::view::{Member, MemberState, View};
+use ringpost_common::config::MinCopies;
+use ringpost_common::error::Outcome;
+use ringpost_map::epoch::Process;
+use ringpost_map::{Entry, PartitionMap};
 
 use crate::placement::{Owners, Placement};
 use crate::state_machine::Millis;

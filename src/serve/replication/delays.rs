@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use ringpost_cluster::epoch::Process;
 use ringpost_cluster::ring::PartitionId;
+use ringpost_map::epoch::Process;
 
 use crate::message::ReplicaMessage;
 use crate::state_machine::{Chunk, Millis};

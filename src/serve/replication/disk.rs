@@ -3,8 +3,8 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use ringpost_cluster::epoch::Process;
 use ringpost_cluster::ring::PartitionId;
+use ringpost_map::epoch::Process;
 
 use crate::history::Position;
 use crate::journal::Journal;

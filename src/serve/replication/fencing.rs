@@ -3,7 +3,7 @@
 //! An owner numbers the fencing tokens that it issues. Every node tracks the latest epoch and token
 //! that it has accepted, and rejects older ones.
 
-use ringpost_cluster::epoch::EpochId;
+use ringpost_map::epoch::EpochId;
 
 use crate::message::{Attempt, FencingToken};
 use crate::step::Members;

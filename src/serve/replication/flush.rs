@@ -3,8 +3,8 @@
 //!
 //! Deletions need this, because a crash must not resurrect deleted data.
 
-use ringpost_base::error::Outcome;
-use ringpost_cluster::epoch::{Offset, Process};
+use ringpost_common::error::Outcome;
+use ringpost_map::epoch::{Offset, Process};
 
 use crate::message::{Attempt, ReplicaMessage};
 use crate::state_machine::{Millis, StateMachine};

@@ -1,7 +1,7 @@
 //! The owner's record of one follower: its replication progress and whether it is still responding.
 
-use ringpost_cluster::epoch::{Offset, Process};
-use ringpost_cluster::map::Incarnation;
+use ringpost_map::Incarnation;
+use ringpost_map::epoch::{Offset, Process};
 
 use crate::message::{Attempt, ReplicaMessage};
 use crate::retained::RetainedOperation;

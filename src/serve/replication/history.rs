@@ -3,8 +3,8 @@
 use std::fmt;
 use std::ops::Range;
 
-use ringpost_base::rpc::safe_integer;
-use ringpost_cluster::epoch::{EpochId, Offset};
+use ringpost_common::rpc::safe_integer;
+use ringpost_map::epoch::{EpochId, Offset};
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of epochs in a history. A reader that misses more ownership changes than this can

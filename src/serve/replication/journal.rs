@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use ringpost_base::util::lock::locked;
-use ringpost_cluster::epoch::Offset;
 use ringpost_cluster::ring::PartitionId;
+use ringpost_map::epoch::Offset;
 
 use crate::history::ReplicaExtent;
 use crate::retained::RetainedOperation;

@@ -81,7 +81,7 @@ mod testing;
 mod transfers;
 mod waiters;
 
-pub use ringpost_cluster::epoch::{EpochId, Offset, Process};
+pub use ringpost_map::epoch::{EpochId, Offset, Process};
 
 pub use self::availability::Availability;
 pub use self::context::{Config, Context};

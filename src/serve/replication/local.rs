@@ -6,9 +6,9 @@
 
 use std::sync::Arc;
 
-use ringpost_cluster::epoch::{Offset, Process};
-use ringpost_cluster::map::Entry;
 use ringpost_cluster::ring::PartitionId;
+use ringpost_map::Entry;
+use ringpost_map::epoch::{Offset, Process};
 
 use crate::journal::Journal;
 use crate::message::{Attempt, Follow, IfBehind, ReplicaMessage, Report, ReportOf, SnapshotChunk};

@@ -6,10 +6,10 @@
 
 use std::sync::Arc;
 
-use ringpost_base::error::Outcome;
-use ringpost_cluster::epoch::{Offset, Process};
-use ringpost_cluster::map::{Entry, EntryChangeKind};
 use ringpost_cluster::ring::PartitionId;
+use ringpost_common::error::Outcome;
+use ringpost_map::epoch::{Offset, Process};
+use ringpost_map::{Entry, EntryChangeKind};
 
 use crate::fencing::Fencing;
 use crate::history::Position;
@@ -391,7 +391,7 @@ impl<S: StateMachine, T> Partition<S, T> {
             self.stop_owning(step);
         }
         // The map may still name this node as the owner after a token has revealed a newer epoch.
-        let is_me = |owner: &ringpost_cluster::map::Owner| {
+        let is_me = |owner: &ringpost_map::Owner| {
             owner.process == self.me && self.fencing.is_latest(entry.epoch)
         };
         let Some(me) = entry.owner.filter(is_me).map(|owner| owner.incarnation) else {

@@ -1,6 +1,6 @@
 //! The messages of the replication protocol. Each message concerns a single partition.
 
-use ringpost_cluster::epoch::{EpochId, Offset};
+use ringpost_map::epoch::{EpochId, Offset};
 
 use crate::history::{History, ReplicaExtent};
 use crate::retained::RetainedOperation;

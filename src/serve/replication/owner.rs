@@ -5,9 +5,9 @@
 
 use std::collections::VecDeque;
 
-use ringpost_cluster::epoch::{EpochId, Offset, Process};
-use ringpost_cluster::map::{Entry, EntryChangeKind, Incarnation};
-use ringpost_cluster::ring::view::Intent;
+use ringpost_map::advertised::Intent;
+use ringpost_map::epoch::{EpochId, Offset, Process};
+use ringpost_map::{Entry, EntryChangeKind, Incarnation};
 
 use crate::fencing::Fencing;
 use crate::flush::Flushes;

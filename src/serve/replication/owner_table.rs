@@ -4,9 +4,9 @@
 //! A node whose own map is outdated fetches this table from a peer.
 
 use indexmap::IndexSet;
-use ringpost_cluster::epoch::Process;
-use ringpost_cluster::map::{PartitionMap, Stamp};
 use ringpost_cluster::ring::PartitionId;
+use ringpost_map::epoch::Process;
+use ringpost_map::{PartitionMap, Stamp};
 use serde::{Deserialize, Serialize};
 
 /// The owner of each partition according to some committed map. It is used only for routing, and

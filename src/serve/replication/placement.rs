@@ -4,12 +4,13 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use ringpost_base::config::MinCopies;
 use ringpost_base::id::ZoneName;
-use ringpost_cluster::epoch::Process;
-use ringpost_cluster::map::{DirectoryId, Incarnation, MapState};
-use ringpost_cluster::ring::view::{Intent, Member, MemberState, View};
+use ringpost_cluster::ring::view::{Member, MemberState, View};
 use ringpost_cluster::ring::{PartitionId, Partitions};
+use ringpost_common::config::MinCopies;
+use ringpost_map::advertised::{Intent, Storage};
+use ringpost_map::epoch::Process;
+use ringpost_map::{DirectoryId, Incarnation, MapState};
 
 use crate::owner_table::OwnerTable;
 use crate::step::IncarnationStatus;
@@ -120,16 +121,16 @@ impl Placement {
         let stable = map.members.iter().filter(|(node, joined)| {
             view.member(node).is_some_and(|member| {
                 let has_joined = joined.has_joined && member.generation == joined.process;
-                has_joined && member.accepts_replicas() && member.unstable.is_none()
+                has_joined && member.can_own() && member.unstable.is_none()
             })
         });
         let stable = stable.count();
-        let is_replaceable = |member: &Member| stable >= usize::from(member.replicas);
+        let is_replaceable = |member: &Member| stable >= usize::from(Storage::of(member).replicas);
         let intent_of = |member: &Member| {
             if view.is_excluded(member) && is_replaceable(member) {
                 Intent::Excluded
             } else {
-                member.intent()
+                Intent::of(member)
             }
         };
         for (node, joined) in &map.members {
@@ -162,8 +163,8 @@ impl Placement {
                 .extend(member.zone.clone().map(|zone| (process, zone)));
             all.sorted.push((fingerprint(process), index));
             // Nodes disagree on `--replicas` while a change is rolled out. The highest value wins.
-            all.replicas = all.replicas.max(member.replicas.into());
-            if member.rejects_replicas() {
+            all.replicas = all.replicas.max(Storage::of(member).replicas.into());
+            if !member.metadata.is_fit {
                 continue;
             }
             all.storing_peers += usize::from(member.id != view.me);

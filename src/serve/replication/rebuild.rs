@@ -11,8 +11,8 @@
 
 use std::collections::BTreeMap;
 
-use ringpost_cluster::epoch::{Offset, Process};
-use ringpost_cluster::map::{Entry, EntryChangeKind, Incarnation};
+use ringpost_map::epoch::{Offset, Process};
+use ringpost_map::{Entry, EntryChangeKind, Incarnation};
 
 use crate::fencing::Fencing;
 use crate::history::{Position, ReplicaExtent};

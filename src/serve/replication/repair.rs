@@ -4,8 +4,8 @@
 //! therefore accepts new operations immediately, but waits for `--repair-after` before fetching
 //! older data. Elasticsearch calls this *delayed allocation*.
 
-use ringpost_cluster::map::{Entry, ListedReplica};
-use ringpost_cluster::ring::view::Intent;
+use ringpost_map::advertised::Intent;
+use ringpost_map::{Entry, ListedReplica};
 
 use crate::replica::Replica;
 use crate::state_machine::{Millis, StateMachine};

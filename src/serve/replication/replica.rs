@@ -3,8 +3,8 @@
 use std::ops::Deref;
 use std::sync::Arc;
 
-use ringpost_cluster::epoch::{EpochId, Offset};
 use ringpost_cluster::ring::PartitionId;
+use ringpost_map::epoch::{EpochId, Offset};
 
 use crate::history::{History, ReplicaExtent};
 use crate::journal::{

@@ -2,8 +2,8 @@
 //!
 //! This is rule 2 of `docs/internals/replication.md`, implemented as a pure function.
 
-use ringpost_cluster::epoch::{Offset, Process};
-use ringpost_cluster::map::{Entry, Incarnation, ProposedReplica};
+use ringpost_map::epoch::{Offset, Process};
+use ringpost_map::{Entry, Incarnation, ProposedReplica};
 
 use crate::follower::Follower;
 use crate::state_machine::StateMachine;

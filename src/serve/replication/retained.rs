@@ -8,7 +8,7 @@
 
 use std::collections::VecDeque;
 
-use ringpost_cluster::epoch::Offset;
+use ringpost_map::epoch::Offset;
 
 use crate::state_machine::Operation;
 

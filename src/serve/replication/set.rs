@@ -7,10 +7,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use ringpost_base::config::millis;
-use ringpost_base::error::Outcome;
-use ringpost_cluster::epoch::{Offset, Process};
-use ringpost_cluster::map::EntryChange;
 use ringpost_cluster::ring::{PartitionId, Partitions};
+use ringpost_common::error::Outcome;
+use ringpost_map::EntryChange;
+use ringpost_map::epoch::{Offset, Process};
 
 use crate::context::Context;
 use crate::delays::Delays;
@@ -117,7 +117,7 @@ pub struct Touched {
 #[derive(Debug)]
 pub struct PartitionSet<S: StateMachine, T> {
     me: Process,
-    /// The [`maps_abandoned`](ringpost_cluster::map::MapState::maps_abandoned) count that the
+    /// The [`maps_abandoned`](ringpost_map::MapState::maps_abandoned) count that the
     /// replicas belong to.
     maps_abandoned: u32,
     partitions: Partitions,

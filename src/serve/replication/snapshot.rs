@@ -1,6 +1,6 @@
 //! The types that describe a backfill: where it starts, and how much fits in each chunk.
 
-use ringpost_cluster::epoch::Offset;
+use ringpost_map::epoch::Offset;
 
 /// Returns the size of a transfer's first chunk. Most transfers are small, and many chunks of this
 /// size fit in a flow control window.

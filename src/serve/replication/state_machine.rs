@@ -12,7 +12,7 @@
 
 use std::fmt::Debug;
 
-use ringpost_cluster::epoch::Offset;
+use ringpost_map::epoch::Offset;
 
 use crate::history::History;
 use crate::snapshot::{ChunkSpace, TransferStart};

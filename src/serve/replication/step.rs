@@ -2,12 +2,12 @@
 
 use std::ops::Deref;
 
-use ringpost_base::error::Outcome;
 use ringpost_base::id::{NodeId, ZoneName};
-use ringpost_cluster::epoch::{Offset, Process};
-use ringpost_cluster::map::{DirectoryId, Entry, EntryChange, Incarnation};
-use ringpost_cluster::ring::view::Intent;
 use ringpost_cluster::ring::zones::spread;
+use ringpost_common::error::Outcome;
+use ringpost_map::advertised::Intent;
+use ringpost_map::epoch::{Offset, Process};
+use ringpost_map::{DirectoryId, Entry, EntryChange, Incarnation};
 
 use crate::history::Position;
 use crate::message::{Attempt, MessageOf};
@@ -54,7 +54,7 @@ pub struct Members<'a> {
     pub me: Option<Incarnation>,
     /// All members of the map, including this node.
     pub incarnations: &'a [IncarnationStatus],
-    /// The [missing](ringpost_cluster::map::PartitionMap::missing) data directories, which may
+    /// The [missing](ringpost_map::PartitionMap::missing) data directories, which may
     /// still return.
     pub missing: &'a [DirectoryId],
     /// This node holds a lease and can reach a quorum. Otherwise, it commits and confirms nothing.

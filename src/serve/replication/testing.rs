@@ -1,6 +1,6 @@
 //! A state machine without any state, for unit tests.
 
-use ringpost_cluster::epoch::Offset;
+use ringpost_map::epoch::Offset;
 
 use crate::snapshot::{ChunkSpace, TransferStart};
 use crate::state_machine::{Applied, Chunk, Millis, Operation, StateMachine};

@@ -12,8 +12,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use ringpost_cluster::epoch::Process;
 use ringpost_cluster::ring::PartitionId;
+use ringpost_map::epoch::Process;
 
 use crate::message::ReplicaMessage;
 use crate::snapshot::first_chunk_bytes;

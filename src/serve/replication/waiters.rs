@@ -1,8 +1,8 @@
 //! Requests whose response is held until their operations have committed and, if necessary, the
 //! followers have confirmed the owner's epoch.
 
-use ringpost_base::error::Outcome;
-use ringpost_cluster::epoch::Offset;
+use ringpost_common::error::Outcome;
+use ringpost_map::epoch::Offset;
 
 use crate::history::{History, Position};
 use crate::state_machine::StateMachine;

@@ -7,12 +7,17 @@ use std::sync::Arc;
 
 #[cfg(feature = "postgres")]
 use ringpost_archive::postgres::PostgresLogin;
-use ringpost_base::config::{Config, ConfigError};
+use ringpost_base::config::ConfigError;
 use ringpost_base::tls::RootCertificates;
+use ringpost_common::config::Config;
 use ringpost_engine::token_keys::TokenKeys;
 use ringpost_messaging::auth::access::{Access, Rules};
-use ringpost_net::credentials::files::{self, Loaded};
+use ringpost_net::credentials::files::Loaded;
 use ringpost_net::credentials::{ApiKeys, Files, PeerTls, Reloadable, ServerTls, peers};
+
+/// The name of the access rules setting. When the rules change, every session's permissions are
+/// reevaluated.
+pub(crate) const RULES: &str = "access";
 
 /// Everything that a node loads from files to authenticate itself and others.
 pub(crate) struct Trust {
@@ -46,7 +51,7 @@ impl Trust {
         let api_keys = ApiKeys::load(config, &mut files);
         let is_enabled = config.peers.is_enabled();
         let users = &config.users;
-        let peers = is_enabled.then(|| peers::load(config, &mut files));
+        let peers = is_enabled.then(|| peers::load(&config.id, config, &mut files));
         let tokens =
             (!config.insecure_users).then(|| TokenKeys::load(users, &mut files).map(Arc::new));
         let tls = [("tls-cert", &config.tls_cert), ("tls-key", &config.tls_key)];
@@ -86,7 +91,7 @@ fn access(config: &Config, files: &mut Files) -> Loaded<Access> {
         }
         Ok(rules)
     };
-    let file = config.access.rules.iter().map(|path| (files::RULES, path));
+    let file = config.access.rules.iter().map(|path| (RULES, path));
     files.load(file, move |files| {
         let rules = files.first().map(|file| file.parse(parse)).transpose()?;
         Ok(Access {

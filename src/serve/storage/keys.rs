@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use ringpost_base::metrics::counters::Counters;
+use ringpost_common::metrics::counters::Counters;
 use ringpost_engine::token_keys::KeyStore;
 use xxhash_rust::xxh3::xxh3_64;
 

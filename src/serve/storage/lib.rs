@@ -44,10 +44,9 @@ pub use self::error::OpenError;
 use self::error::{FORMAT, Unusable, is_disk_fault};
 use self::recovery::RecoveredDirectory;
 pub use self::writer::{JournalWriter, SLOW_WRITE_TIMEOUT};
-use ringpost_base::config::{Config, DiskSync};
 use ringpost_base::util::lock::locked;
 use ringpost_chat::Journal;
-use ringpost_cluster::ring::Partitions;
+use ringpost_common::config::{Config, DiskSync};
 use ringpost_engine::router::{JournalHandle, Router};
 use ringpost_protocol::wire::proto::FileHeader;
 
@@ -73,7 +72,7 @@ pub fn check(directory: &Path, config: &Config) -> Result<(), Unusable> {
     data_dir::check_writable(directory)?;
     recovery::check(
         directory,
-        &header(config, Partitions::configured(config).all().len()),
+        &header(config, config.ring_partitions().all().len()),
     )
 }
 

@@ -20,10 +20,9 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use prost::Message as _;
-use ringpost_base::config::Config;
-use ringpost_base::rpc::{self, Payload};
-use ringpost_cluster::map::{Coverage, DirectoryToken, TOKENS_MAX};
-use ringpost_cluster::ring::Partitions;
+use ringpost_common::config::Config;
+use ringpost_common::rpc::{self, Payload};
+use ringpost_map::{Coverage, DirectoryToken, TOKENS_MAX};
 use ringpost_protocol::wire::proto::FileHeader;
 use serde::{Deserialize, Serialize};
 
@@ -146,7 +145,7 @@ impl MapFiles {
         }
         Self {
             directory: directory.to_owned(),
-            header: super::header(config, Partitions::configured(config).all().len()),
+            header: super::header(config, config.ring_partitions().all().len()),
             log: None,
         }
     }
@@ -290,7 +289,7 @@ fn write(log: &mut RecordWriter, records: &[Cow<'_, [u8]>]) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use ringpost_base::id::NodeId;
-    use ringpost_cluster::map::Token;
+    use ringpost_map::Token;
 
     use super::*;
 

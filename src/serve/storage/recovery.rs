@@ -20,7 +20,7 @@ use std::{fs, io};
 
 use prost::Message as _;
 use ringpost_chat::{JournalRecord, State};
-use ringpost_cluster::map::Coverage;
+use ringpost_map::Coverage;
 use ringpost_protocol::wire::proto::{FileHeader, Manifest};
 use ringpost_protocol::wire::{Wire as _, WireError};
 use ringpost_replication::Replay;

@@ -12,8 +12,9 @@ mod node;
 
 use std::time::{Duration, Instant};
 
-use ringpost_base::error::ErrorCode;
-use ringpost_base::id::{NodeId, StreamKey, UserId};
+use ringpost_base::id::NodeId;
+use ringpost_common::error::ErrorCode;
+use ringpost_common::id::{StreamKey, UserId};
 use ringpost_engine::router::BackendReceipt;
 use ringpost_engine::router::RouterConfig;
 use ringpost_engine::router::testing::{bootstrap, view};
@@ -133,7 +134,7 @@ async fn reports_and_replaces_a_deleted_file_at_shutdown() {
     let (_, journal_writer) = open(new_router(&config), &config).unwrap();
     assert_eq!(
         journal_writer.unwrap().coverage,
-        ringpost_cluster::map::Coverage::Complete
+        ringpost_map::Coverage::Complete
     );
 }
 

@@ -21,12 +21,12 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use ringpost_base::config::DiskSync;
 use ringpost_base::util::lock::locked;
 use ringpost_chat::{Journal, JournalRecord};
-use ringpost_cluster::map::Coverage;
 use ringpost_cluster::ring::PartitionId;
+use ringpost_common::config::DiskSync;
 use ringpost_engine::router::Router;
+use ringpost_map::Coverage;
 use ringpost_net::runtime::supervisor::propagate_panic;
 use tokio::sync::Notify;
 use tokio::time::{Instant, Interval, MissedTickBehavior, sleep, timeout};

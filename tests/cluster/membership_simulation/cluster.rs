@@ -9,13 +9,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ringpost::id::NodeId;
-use ringpost_base::rpc::encode;
-use ringpost_cluster::map::{
+use ringpost_cluster::ring::PartitionId;
+use ringpost_cluster::ring::view::View;
+use ringpost_common::rpc::encode;
+use ringpost_map::{
     Entry, EntryChange, EntryChangeKind, EntryChanges, Incarnation, PartitionMap, ProposedReplica,
     Record,
 };
-use ringpost_cluster::ring::PartitionId;
-use ringpost_cluster::ring::view::View;
 use ringpost_partition_simulation::consensus::{
     ConsensusEvent, ConsensusModel, Environment, registration,
 };

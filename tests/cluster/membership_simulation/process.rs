@@ -8,6 +8,7 @@ use ringpost::id::{Generation, NodeId};
 use ringpost_cluster::membership::{Identity, Membership, Output};
 use ringpost_cluster::ring::Partitions;
 use ringpost_cluster::ring::view::{Member, MemberState, Standing, View};
+use ringpost_map::advertised::Storage;
 use ringpost_net::wire::GossipCodec;
 
 /// 4,096 partitions, because the largest simulated cluster has 1,000 nodes.
@@ -47,14 +48,12 @@ impl Process {
             url: format!("ws://m{}:7001", params.machine).into(),
             weight: 1,
             zone: None,
-            replicas: 2,
+            metadata: Storage::in_memory(2).into(),
             draining: false,
             leaving: false,
             restarts: false,
             unstable: None,
-            app: None,
             standing: Standing::FULL,
-            disk: None,
             state: MemberState::Alive,
         });
         let config = GossipConfig::default();

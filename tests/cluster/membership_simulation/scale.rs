@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, IteratorRandom as _};
-use ringpost_base::rpc::encode;
 use ringpost_cluster::ring::Ring;
+use ringpost_common::rpc::encode;
 
 use super::cluster::{Cluster, Written};
 use super::secs;

@@ -64,7 +64,7 @@ fn read(table: &toml::Table) -> Config {
     config.insecure_users = true;
     config.insecure_peers =
         table.get("insecure_peers").and_then(toml::Value::as_bool) == Some(true);
-    config.cluster = text("cluster").unwrap_or(config.cluster);
+    config.shared.cluster = text("cluster").unwrap_or(config.shared.cluster);
     config.advertise_url = text("advertise_url");
     config.advertise_peer = text("advertise_peer");
     config.seeds = list("seeds");
@@ -72,9 +72,9 @@ fn read(table: &toml::Table) -> Config {
     config.webhook.url = text("webhook_url");
     config.webhook.secret_file = text("webhook_secret_file").map(Into::into);
     for (key, address) in [
-        ("listen", &mut config.listen),
-        ("peer_listen", &mut config.peer_listen),
-        ("admin_listen", &mut config.admin_listen),
+        ("listen", &mut config.shared.listen),
+        ("peer_listen", &mut config.shared.peer_listen),
+        ("admin_listen", &mut config.shared.admin_listen),
     ] {
         *address = text(key)
             .and_then(|text| text.parse().ok())

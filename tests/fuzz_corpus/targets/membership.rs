@@ -9,6 +9,7 @@ use ringpost::config::GossipConfig;
 use ringpost::id::{Generation, NodeId};
 use ringpost_cluster::membership::{Exchange, Identity, Input, Membership, Output};
 use ringpost_cluster::ring::view::{Member, MemberState, Standing};
+use ringpost_map::advertised::Storage;
 use ringpost_net::wire::{GossipCodec, proto};
 
 /// The size of the smallest member record: a one-letter ID, a generation and a weight.
@@ -111,14 +112,12 @@ fn identity(id: &str) -> Identity {
         url: "ws://127.0.0.1:7001".into(),
         weight: 1,
         zone: None,
-        replicas: 2,
+        metadata: Storage::in_memory(2).into(),
         draining: false,
         leaving: false,
         restarts: false,
         unstable: None,
-        app: None,
         standing: Standing::FULL,
-        disk: None,
         state: MemberState::Alive,
     })
 }

@@ -8,16 +8,15 @@ use std::time::{Duration, Instant};
 
 use ringpost::config::{Config, MinCopies, Shares};
 use ringpost::id::{Generation, NodeId, StreamKey, UserId};
-use ringpost_base::rpc::{Call, Decoder, Payload, RpcType};
 use ringpost_chat::{FeedConfig, PartitionConfig, Resume, StreamLimits};
-use ringpost_cluster::map::{
-    Coordinator, ExclusiveResources, MapState, PartitionMap, Registration, Token,
-};
 use ringpost_cluster::ring::view::{Member, MemberState, Standing, View};
 use ringpost_cluster::ring::{Partitions, Seed};
+use ringpost_common::rpc::{Call, Decoder, Payload, RpcType};
 use ringpost_engine::router::{
     PeerLink, Recovery, ReplyQueue, Router, RouterConfig, Session, SessionConfig,
 };
+use ringpost_map::advertised::Storage;
+use ringpost_map::{Coordinator, ExclusiveResources, MapState, PartitionMap, Registration, Token};
 use ringpost_messaging::auth::login::Principal;
 use ringpost_messaging::conversations::requests;
 use ringpost_messaging::presence::Query;
@@ -457,14 +456,12 @@ fn view(count: usize) -> Arc<View> {
         url: format!("ws://n{number}:2").into(),
         weight: 1,
         zone: None,
-        replicas: 2,
+        metadata: Storage::in_memory(2).into(),
         draining: false,
         leaving: false,
         restarts: false,
         unstable: None,
-        app: None,
         standing: Standing::FULL,
-        disk: None,
         state: MemberState::Alive,
     };
     let members = (1..=count).map(member).collect();

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use rand::RngExt as _;
 use rand::seq::SliceRandom as _;
-use ringpost_cluster::ring::view::AppState;
+use ringpost_proxy::rules::mode::AppState;
 
 use crate::node::Node;
 use crate::world::{Machine, Pid, World, ms, one_of, secs};
@@ -191,7 +191,7 @@ fn may_stop(world: &World, pid: Pid) -> bool {
 fn refuse_connections(world: &mut World) {
     let now = world.now;
     let is_healthy = |it: &Node| {
-        let is_passing = it.membership.identity().app == Some(AppState::Passing);
+        let is_passing = AppState::of(it.membership.identity()) == AppState::Passing;
         it.is_ready() && is_passing && it.fails_until <= now
     };
     let spare = world.pick(is_healthy).map(|it| world.nodes[it].machine);

@@ -11,12 +11,13 @@ use ringpost_base::id::{Generation, NodeId};
 use ringpost_cluster::membership::seeds::SeedReply;
 use ringpost_cluster::membership::{Exchange, Identity, Input, Membership, Output, Target};
 use ringpost_cluster::ring::Partitions;
-use ringpost_cluster::ring::view::{AppState, Member, MemberState, PeerId, Standing, View};
+use ringpost_cluster::ring::view::{Member, MemberState, PeerId, Standing, View};
 use ringpost_net::peer::FINAL_PACKETS_DELAY;
 use ringpost_net::wire::GossipCodec;
 use ringpost_proxy::rules::health::{Health, Refusals};
 use ringpost_proxy::rules::holds::Holds;
 use ringpost_proxy::rules::joining::Joining;
+use ringpost_proxy::rules::mode::{AppState, POLICY};
 use ringpost_proxy::rules::target::{is_gone, is_stopping};
 
 use crate::world::{Machine, Pid, Traffic, World, ms, secs};
@@ -69,20 +70,19 @@ pub fn start(world: &mut World, machine: Machine) {
         url: format!("ws://n{machine}:7001").into(),
         weight: 1,
         zone: None,
-        replicas: 1,
+        metadata: AppState::Down.into(),
         draining: false,
         leaving: false,
         restarts: false,
         unstable: None,
-        disk: None,
-        app: Some(AppState::Down),
         standing: Standing::NONE,
         state: MemberState::Alive,
     });
     let (seeds, random) = (&world.settings.seeds, world.rng.random());
     let config = GossipConfig::default();
     let membership = Membership::new(me, "sim", seeds.clone(), config, GossipCodec, random)
-        .with_partitions(Partitions(6));
+        .with_partitions(Partitions(6))
+        .with_policy(POLICY);
     let node = Node {
         machine,
         is_running: true,
@@ -229,7 +229,7 @@ fn describe(view: &View) -> String {
             (member.state == MemberState::Down, "/DOWN"),
             (!member.standing.is_serving, "/starting"),
             (!member.standing.is_reached, "/unreached"),
-            (member.app == Some(AppState::Down), "/sick"),
+            (!member.metadata.is_fit, "/sick"),
             (member.draining, "/stopping"),
         ];
         let flags = flags.map(|(is_set, name)| if is_set { name } else { "" });
@@ -289,8 +289,8 @@ fn check_app(world: &mut World, pid: Pid, mut health: Health, mut refusals: Refu
     let has_passed = !was_refused && world.now >= world.nodes[pid].fails_until;
     let (node, now) = local(world, pid);
     let state = health.record(has_passed, now, now);
-    if now.is_zero() || node.membership.identity().app != Some(state) {
-        input(world, pid, Input::App(state));
+    if AppState::of(node.membership.identity()) != state {
+        input(world, pid, Input::Advertise(state.into()));
     }
     if refusals.record(was_refused, now) {
         with_holds(world, pid, |holds, _| holds.release_all());

@@ -11,14 +11,14 @@ use std::time::{Duration, Instant};
 
 use ringpost::id::{NodeId, RoomName, StreamKey, UserId};
 use ringpost::{Config, Node};
-use ringpost_base::metrics::counters::Counters;
 use ringpost_chat::features::{members, room_index, tally};
 use ringpost_chat::{
     Budget, Context, Grant, Operation, PartitionSet, Process, Replica, SenderTombstones, Store,
     Version,
 };
-use ringpost_cluster::map::fixture;
 use ringpost_cluster::ring::PartitionId;
+use ringpost_common::metrics::counters::Counters;
+use ringpost_map::fixture;
 use ringpost_messaging::auth::access::Rules;
 use ringpost_messaging::subsystem::testing::{partition_config, view_of};
 use ringpost_replication::{LocalDisk, Owners, Placement};

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use ringpost_base::error::Outcome;
+use ringpost_common::error::Outcome;
 use ringpost_partition_simulation::{
     Decision, Expirable, Message, Model, PartitionOf, Rng, Serving, Workload,
 };

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use ringpost_cluster::map::{Entry, PartitionMap};
 use ringpost_cluster::ring::PartitionId;
+use ringpost_map::{Entry, PartitionMap};
 use ringpost_replication::{History, Process, Replica};
 
 use crate::node::{PARTITIONS, Phase, machine_of};

@@ -1,8 +1,8 @@
 //! Simulated senders, readers and backends: the requests they issue, the node-side code that serves
 //! those requests, and the checks on each response.
 
-use ringpost_base::error::Outcome;
 use ringpost_cluster::ring::PartitionId;
+use ringpost_common::error::Outcome;
 use ringpost_replication::{Log, Millis, Offset, Partition, Position};
 
 use crate::node::{Input, PARTITIONS, unix_us};

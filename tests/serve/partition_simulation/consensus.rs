@@ -19,11 +19,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ringpost_base::id::{Generation, NodeId};
-use ringpost_cluster::map::{
+use ringpost_cluster::ring::view::View;
+use ringpost_map::{
     Coordinator, ExclusiveResources, LEASE, MapChange, MapId, MapState, PartitionMap, Record,
     Registration, Token,
 };
-use ringpost_cluster::ring::view::View;
 
 const VOTERS_MAX: usize = 5;
 /// Lease renewal interval while the map is unchanged.

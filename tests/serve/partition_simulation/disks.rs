@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
-use ringpost_cluster::map::DirectoryToken;
 use ringpost_cluster::ring::PartitionId;
+use ringpost_map::DirectoryToken;
 use ringpost_replication::{
     Journal, MessageOf, Millis, Position, Process, RecordOf, Replay, ReplicaMessage,
 };

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use ringpost_base::config::MinCopies;
-use ringpost_cluster::map::Removal;
 use ringpost_cluster::ring::PartitionId;
+use ringpost_common::config::MinCopies;
+use ringpost_map::Removal;
 use ringpost_replication::Millis;
 
 use crate::consensus::ConsensusEvent;

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ringpost_cluster::map::Stamp;
+use ringpost_map::Stamp;
 use ringpost_replication::{EpochId, History, Offset, Position, Process};
 
 use crate::workload::{Model, OperationOf, ReplicaOf, Workload};

@@ -5,9 +5,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
 
 use ringpost_base::id::{Generation, NodeId};
-use ringpost_cluster::map::{DirectoryId, Incarnation, MapState};
-use ringpost_cluster::ring::view::{Intent, LazyRing, Member, MemberState, Standing, View};
+use ringpost_cluster::ring::view::{LazyRing, Member, MemberState, Standing, View};
 use ringpost_cluster::ring::{PartitionId, Partitions, Seed};
+use ringpost_map::advertised::{Intent, Storage};
+use ringpost_map::{DirectoryId, Incarnation, MapState};
 use ringpost_replication::{
     ChunkPriority, IncarnationStatus, Journal, Members, MessageOf, Millis, Offset, Partition,
     Process, Transfers,
@@ -78,14 +79,12 @@ pub fn view_of(me: usize, rumors: &[Rumor]) -> View {
         url: "ws://host:2".into(),
         weight: 1,
         zone: None,
-        replicas: 2,
+        metadata: Storage::in_memory(2).into(),
         draining: rumor.phase != Phase::Running,
         leaving: rumor.phase == Phase::Leaving,
         restarts: rumor.restarts,
         unstable: None,
-        app: None,
         standing: Standing::FULL,
-        disk: None,
         state: if rumor.is_down {
             MemberState::Down
         } else {
@@ -136,7 +135,7 @@ impl Placement {
                 incarnation: member.incarnation,
                 process,
                 is_live,
-                intent: seen.map_or(Intent::Stay, Member::intent),
+                intent: seen.map_or(Intent::Stay, Intent::of),
                 has_disk: member.has_disk,
                 had_replicas: member.had_replicas,
             }

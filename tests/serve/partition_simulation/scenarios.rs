@@ -4,10 +4,10 @@
 //! A scenario only runs if it is listed in [`scenario_tests`](crate::scenario_tests), at the end of
 //! this file.
 
-use ringpost_base::config::MinCopies;
-use ringpost_base::error::Outcome;
-use ringpost_cluster::map::{Entry, EntryChangeKind, LEASE};
 use ringpost_cluster::ring::PartitionId;
+use ringpost_common::config::MinCopies;
+use ringpost_common::error::Outcome;
+use ringpost_map::{Entry, EntryChangeKind, LEASE};
 use ringpost_replication::{Millis, Process};
 
 use crate::clients::{Request, RequestId, Response};

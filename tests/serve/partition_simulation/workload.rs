@@ -2,7 +2,7 @@
 
 use std::fmt::Debug;
 
-use ringpost_base::error::Outcome;
+use ringpost_common::error::Outcome;
 use ringpost_replication::{Millis, Offset, Partition, Position, Replica, StateMachine};
 
 use crate::clients::Waiter;

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ringpost_base::config::MinCopies;
 use ringpost_base::id::Generation;
-use ringpost_cluster::map::{EntryChange, EntryChanges, Record};
 use ringpost_cluster::ring::PartitionId;
+use ringpost_common::config::MinCopies;
+use ringpost_map::{EntryChange, EntryChanges, Record};
 use ringpost_replication::{MessageOf, Millis, Output, Partition, Process, ReplicaMessage, Step};
 
 use crate::clients::{Reader, RequestId, Response, Sender, Waiter};

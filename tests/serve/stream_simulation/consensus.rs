@@ -8,9 +8,9 @@ use std::time::Duration;
 use rand::RngExt as _;
 use ringpost::id::{NodeId, StreamKey};
 use ringpost_chat::{EpochId, Offset, Replica};
-use ringpost_cluster::map::{EntryChangeKind, Incarnation, PartitionMap, ProposedReplica, Record};
 use ringpost_cluster::ring::PartitionId;
 use ringpost_cluster::ring::view::View;
+use ringpost_map::{EntryChangeKind, Incarnation, PartitionMap, ProposedReplica, Record};
 use ringpost_net::runtime::clock::Clock as _;
 use ringpost_partition_simulation::consensus::{ConsensusEvent, ConsensusModel, Environment};
 

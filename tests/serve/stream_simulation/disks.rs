@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use rand::RngExt as _;
 use ringpost_chat::{Journal, JournalRecord};
-use ringpost_cluster::map::DirectoryToken;
 use ringpost_engine::router::{JournalHandle, Router};
+use ringpost_map::DirectoryToken;
 
 use super::scenario::{DiskFate, MS, SECOND};
 use super::world::{Event, Pid, World};

@@ -7,20 +7,14 @@ use std::sync::Arc;
 
 use rand::RngExt as _;
 use ringpost::id::{Generation, NodeId, StreamKey, ZoneName};
-use ringpost_cluster::ring::view::{
-    Disk, DiskState, Member, MemberState, Standing, Unstable, View,
-};
+use ringpost_cluster::ring::view::{Member, MemberState, Standing, Unstable, View};
 use ringpost_cluster::ring::{PartitionId, Partitions, Seed};
+use ringpost_map::advertised::{DiskState, Storage};
 
 use super::scenario::{MS, SECOND};
 use super::world::{Event, Pid, World};
 
 const SEED: Seed = Seed(7);
-
-/// Simulated disks never fail while their node is running.
-const DISK: Disk = Disk {
-    state: DiskState::Working,
-};
 
 /// The spacing between the generations of consecutive starts on a machine. It exceeds the length of
 /// any run in milliseconds.
@@ -115,13 +109,15 @@ impl Rings {
             url: format!("ws://m{machine}:2").into(),
             weight: 1,
             zone: (self.zones > 0).then(|| zone_name(machine % self.zones)),
-            replicas,
+            metadata: Storage {
+                replicas,
+                disk: self.has_disks.then_some(DiskState::Working),
+            }
+            .into(),
             draining: record.draining,
             leaving: record.leaving,
             restarts: record.restarts,
             unstable: record.unstable.then_some(Unstable::Slow),
-            disk: self.has_disks.then_some(DISK),
-            app: None,
             standing: Standing::FULL,
             state: if record.down {
                 MemberState::Down

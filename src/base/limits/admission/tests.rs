@@ -1,6 +1,5 @@
 use std::collections::HashMap;
 
-use crate::id::NodeId;
 use proptest::prelude::*;
 
 use super::*;
@@ -16,7 +15,7 @@ fn admission_with_limits(connections_max: usize, per_address_max: usize) -> Admi
         handshakes: Rate::new(10, 20),
         connects: Rate::new(1_000, 10_000),
         exempt: vec!["192.0.2.0/24".parse().unwrap()],
-        ..Admission::new(&Config::new(NodeId::new("n1").unwrap()))
+        ..Admission::new(&NodeConfig::default())
     }
 }
 

@@ -23,7 +23,7 @@
 //! changes asks every member, and makes each of them ask back. So every owner learns of every hold
 //! again, and tells all but one holder of a key to release it.
 //!
-//! Times are measured from an arbitrary common origin. `tests/simulation/holds/` runs this module
+//! Times are measured from an arbitrary common origin. `tests/proxy/holds_simulation/` runs this module
 //! with the real membership.
 
 mod claims;

@@ -1,6 +1,6 @@
 //! The rules one at a time. The simulation covers their interplay.
 
-use ringpost_cluster::ring::view::AppState::{self, Down, Passing};
+use crate::rules::mode::AppState::{self, Down, Passing};
 
 use super::table::IDLE_HOLDS_MAX;
 use super::*;

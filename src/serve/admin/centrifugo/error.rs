@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::fmt::Display;
 
-use ringpost_base::error::{ErrorCode, Rejection};
+use ringpost_common::error::{ErrorCode, Rejection};
 use ringpost_protocol::client::centrifugo::{HistoryError, UNRECOVERABLE_POSITION, error_number};
 use serde::Serialize;
 

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _, stream};
-use ringpost_base::error::{ErrorCode, Rejection};
-use ringpost_base::id::{BACKEND_USER, StreamKey, UserId};
-use ringpost_base::util::trace::TraceContext;
+use ringpost_common::error::{ErrorCode, Rejection};
+use ringpost_common::id::{BACKEND_USER, StreamKey, UserId};
+use ringpost_common::util::trace::TraceContext;
 use ringpost_engine::service::{BackendService, ROOMS_MAX};
 use ringpost_protocol::api::sessions::{NamePattern, Selection, SessionAction, SessionCommand};
 use ringpost_protocol::api::user::Removal;

@@ -10,9 +10,9 @@ use std::collections::BTreeMap;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use ring::digest::{SHA256, digest};
-use ringpost_base::error::{CloseCode, Rejection};
-use ringpost_base::id::{RoomName, SessionId};
 use ringpost_chat::{OFFSET_END, Position, Resume};
+use ringpost_common::error::{CloseCode, Rejection};
+use ringpost_common::id::{RoomName, SessionId};
 use ringpost_messaging::auth::login::INFO_BYTES_MAX;
 use ringpost_protocol::api::sessions::{
     CustomClose, REASON_BYTES_MAX, SPARED_MAX, Selection, SessionAction, Subscription,

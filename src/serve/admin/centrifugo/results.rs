@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use ringpost_base::id::{NodeId, SessionId};
+use ringpost_base::id::NodeId;
 use ringpost_chat::Position;
+use ringpost_common::id::SessionId;
 use ringpost_protocol::api::sessions::NodeReport;
 use ringpost_protocol::client::Message;
 use ringpost_protocol::client::centrifugo::publication_tags;

@@ -3,7 +3,7 @@
 //! The expected errors are Centrifugo's numeric codes, mainly 106 (limit exceeded), 107 (bad
 //! request) and 108 (a feature that Ringpost does not support). [`ApiError`] lists them all.
 
-use ringpost_base::id::{RoomName, SessionId};
+use ringpost_common::id::{RoomName, SessionId};
 use ringpost_protocol::api::sessions::{Selection, SessionAction, Subscription};
 use ringpost_protocol::client::{Qos, SendRequest};
 use serde_json::{Value, json};

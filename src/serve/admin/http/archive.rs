@@ -3,9 +3,9 @@
 use axum::extract::State;
 use ringpost_archive::ownership::Standing;
 use ringpost_archive::{Archive, ArchiveError};
-use ringpost_base::config::Config;
-use ringpost_base::error::ErrorCode;
-use ringpost_base::id::RoomName;
+use ringpost_common::config::Config;
+use ringpost_common::error::ErrorCode;
+use ringpost_common::id::RoomName;
 use ringpost_protocol::api::Fault;
 use serde::Serialize;
 use utoipa::ToSchema;

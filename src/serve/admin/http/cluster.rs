@@ -5,9 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use axum::extract::State;
 use axum::response::Response;
 use ringpost_base::id::{NodeId, ZoneName};
-use ringpost_cluster::map::identity::{Conflict, ConflictKind};
-use ringpost_cluster::ring::view::{DiskState, MemberState};
+use ringpost_cluster::ring::view::MemberState;
 use ringpost_engine::router::Topology;
+use ringpost_map::advertised::{DiskState, Storage};
+use ringpost_map::identity::{Conflict, ConflictKind};
+use ringpost_map::uneven_zones::UnevenZones;
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -248,7 +250,7 @@ pub(super) async fn cluster(State(admin): AdminState) -> Response {
         zone: member.zone.as_ref().map(ZoneName::as_str),
         share: topology.view.share(&member.id),
         under_replicated: router.under_replicated_at(&member.id),
-        disk: member.disk.map(|disk| match disk.state {
+        disk: Storage::of(member).disk.map(|state| match state {
             DiskState::Working => Disk::Ok,
             DiskState::Failed | DiskState::Rejecting => Disk::Failed,
         }),
@@ -264,12 +266,9 @@ pub(super) async fn cluster(State(admin): AdminState) -> Response {
         .collect();
     let sessions = router.stats().session_count();
     let guests = router.stats().guest_count();
-    let uneven_zones = topology.view.uneven_zones();
+    let uneven_zones = UnevenZones::check(topology.view.ring_nodes());
     let unstable = topology.view.members.iter().filter_map(|member| {
-        let reason = member
-            .unstable
-            .filter(|_| member.accepts_replicas())?
-            .name();
+        let reason = member.unstable.filter(|_| member.can_own())?.name();
         let effect = if topology.view.is_excluded(member) {
             "gets its partitions back once it is stable"
         } else {

@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::extract::State;
-use ringpost_base::error::ErrorCode;
 use ringpost_base::id::NodeId;
 use ringpost_base::util::json::to_vec;
-use ringpost_cluster::map::{Record, Removal};
+use ringpost_common::error::ErrorCode;
 use ringpost_engine::router::Topology;
+use ringpost_map::{Record, Removal};
 use ringpost_net::runtime::tasks::wait_until;
 use ringpost_protocol::api::Fault;
 use ringpost_protocol::api::query::Flag;

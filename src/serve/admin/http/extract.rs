@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use axum::extract::{FromRequestParts, RawPathParams, State};
 use hyper::http::request::Parts;
-use ringpost_base::id::{NodeId, RoomName, UserId};
+use ringpost_base::id::NodeId;
+use ringpost_common::id::{RoomName, UserId};
 use ringpost_protocol::api::query::{not_utf8, parse_query};
 use ringpost_protocol::api::user::IdempotencyKey;
 use ringpost_protocol::api::{Fault, bad};

@@ -1,10 +1,10 @@
 //! Endpoints that read and remove stored messages.
 
 use axum::extract::State;
-use ringpost_base::error::ErrorCode;
-use ringpost_base::id::StreamKey::{self, Inbox, Room};
-use ringpost_base::id::UserId;
 use ringpost_chat::{OFFSET_END, Resume, is_epoch};
+use ringpost_common::error::ErrorCode;
+use ringpost_common::id::StreamKey::{self, Inbox, Room};
+use ringpost_common::id::UserId;
 use ringpost_protocol::api::query::Limit;
 use ringpost_protocol::api::user::{IdempotencyKey, Removal};
 use ringpost_protocol::api::{Fault, bad};

@@ -38,7 +38,7 @@ use utoipa_axum::router::{OpenApiRouter, UtoipaMethodRouter};
 use utoipa_axum::routes;
 
 pub use self::cluster_changes::MapWriter;
-use ringpost_base::error::ErrorCode;
+use ringpost_common::error::ErrorCode;
 use ringpost_net::listen::browsers::reject_browsers;
 use ringpost_protocol::api::query::check_query;
 use ringpost_protocol::api::{Fault, bad};

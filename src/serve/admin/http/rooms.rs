@@ -1,8 +1,8 @@
 //! Endpoints that list, retrieve and erase rooms.
 
 use axum::extract::State;
-use ringpost_base::error::{ErrorCode, Rejection};
-use ringpost_base::id::StreamKey;
+use ringpost_common::error::{ErrorCode, Rejection};
+use ringpost_common::id::StreamKey;
 use ringpost_protocol::api::query::{Flag, Limit, UserPageQuery};
 use ringpost_protocol::client::checked_room;
 use ringpost_protocol::client::json::objects::Roster;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::State;
-use ringpost_base::id::{StreamKey, UserId};
+use ringpost_common::id::{StreamKey, UserId};
 use ringpost_protocol::api::Fault;
 use ringpost_protocol::api::query::Flag;
 use ringpost_protocol::api::user::{UserReport, UserSession};
@@ -258,8 +258,9 @@ pub(super) async fn erase_user(
 
 #[cfg(test)]
 mod tests {
-    use ringpost_base::id::{NodeId, SessionId};
+    use ringpost_base::id::NodeId;
     use ringpost_chat::{EpochId, Position};
+    use ringpost_common::id::SessionId;
     use ringpost_protocol::api::reply::encoded;
     use ringpost_protocol::api::user::InboxReport;
 

@@ -28,7 +28,7 @@ import { LATE_MS, STEP_MS } from "./stats.js";
  * }} PartitionMap
  */
 
-// Generated from src/base/metrics/alerts/rules.rs by `just generate`.
+// Generated from src/serve/common/metrics/alerts/rules.rs by `just generate`.
 const RULES = {
   RingpostNodeDown: {
     name: "RingpostNodeDown",

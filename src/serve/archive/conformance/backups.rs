@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use ringpost_base::id::StreamKey;
 use ringpost_chat::features::backup::recall::{RecallQuery, Recalled};
 use ringpost_chat::{Key, MessageName, MessageRecord, Value, Version};
+use ringpost_common::id::StreamKey;
 
 use super::fixtures::{
     Store, history, load, member, members, message, messages, name, numbered, offsets, removal,

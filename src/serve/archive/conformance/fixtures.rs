@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_chat::{
     ArchivedList, ArchivedRoom, Count, Details, EpochId, Key, ListQuery, ListRow, ListSelection,
     MembershipRecord, Message, MessageName, MessageRecord, Millis, Offset, PageQuery, Permissions,
     Position, RoomImage, Row, Sender, Value, Version, Versioned,
 };
 use ringpost_cluster::ring::PartitionId;
+use ringpost_common::id::{RoomName, StreamKey, UserId};
 
 use crate::batch::{Batch, MessageWrite, Removal, RowWrite, Save};
 use crate::store::{ArchiveStore, Side};

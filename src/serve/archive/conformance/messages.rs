@@ -1,10 +1,10 @@
 //! Messages, their reactions and their removals.
 
-use ringpost_base::id::SessionId;
 use ringpost_chat::{
     Count, Mentions, Message, MessageRecord, MessageState, Meta, PageQuery, Reaction, Reactions,
     Sender, SortKey, Stamp, Version,
 };
+use ringpost_common::id::SessionId;
 
 use super::fixtures::{
     DEDUPE_MS, Store, find, history, large_body, load, message, messages, numbered, offsets,

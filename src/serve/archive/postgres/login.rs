@@ -3,8 +3,9 @@
 use std::error::Error as _;
 use std::sync::Arc;
 
-use ringpost_base::config::{ConfigError, PostgresConfig};
+use ringpost_base::config::ConfigError;
 use ringpost_base::tls::RootCertificates;
+use ringpost_common::config::PostgresConfig;
 use ringpost_net::credentials::files::{Files, Reloadable};
 use rustls::ClientConfig;
 use tokio_postgres::config::SslMode;

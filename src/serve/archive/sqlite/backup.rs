@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use ringpost_base::id::{StreamKey, UserId};
 use ringpost_chat::features::backup::recall::{RecallQuery, Recalled};
 use ringpost_chat::{Key, Version};
+use ringpost_common::id::{StreamKey, UserId};
 use rusqlite::Row;
 
 use super::messages;

@@ -3,8 +3,8 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashSet};
 
-use ringpost_base::id::{RoomName, StreamKey};
 use ringpost_chat::{ArchivedList, ListKey, ListQuery, ListSelection, ListedRoom, Offset, Version};
+use ringpost_common::id::{RoomName, StreamKey};
 use rusqlite::Row;
 
 use super::messages;

@@ -3,11 +3,11 @@
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 
-use ringpost_base::id::{StreamKey, UserId};
 use ringpost_chat::{
     MessageName, MessageRecord, Millis, Number, Offset, PageQuery, Position, Reactions, SortKey,
     Version,
 };
+use ringpost_common::id::{StreamKey, UserId};
 use rusqlite::{Row, params};
 
 use super::sql::{Sql, number, text};

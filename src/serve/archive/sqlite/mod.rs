@@ -16,7 +16,6 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
-use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_base::util::lock::locked;
 use ringpost_chat::features::archive_sync::Fence;
 use ringpost_chat::features::backup::recall::{RecallQuery, Recalled};
@@ -25,6 +24,7 @@ use ringpost_chat::{
     PageQuery, Position, Sequence, Version,
 };
 use ringpost_cluster::ring::PartitionId;
+use ringpost_common::id::{RoomName, StreamKey, UserId};
 use ringpost_net::runtime::clock::{Clock as _, SystemClock};
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;

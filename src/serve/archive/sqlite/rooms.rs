@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_chat::{ArchivedRoom, Key, Offset, Row, Version, Versioned};
 use ringpost_cluster::ring::PartitionId;
+use ringpost_common::id::{RoomName, StreamKey, UserId};
 use rusqlite::params;
 
 use super::messages;

@@ -1,6 +1,6 @@
 //! Runs cached statements, and converts their columns and errors.
 
-use ringpost_base::id::{RoomName, UserId};
+use ringpost_common::id::{RoomName, UserId};
 use rusqlite::types::FromSqlError;
 use rusqlite::{Connection, ErrorCode, Params, Row};
 

@@ -7,9 +7,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use ringpost_base::error::Outcome;
-use ringpost_base::id::{RoomName, StreamKey, UserId};
-use ringpost_base::rpc::{self, Rpc};
+use ringpost_common::error::Outcome;
+use ringpost_common::id::{RoomName, StreamKey, UserId};
+use ringpost_common::rpc::{self, Rpc};
 use ringpost_replication::{EpochId, Millis, Offset};
 use serde::{Deserialize, Serialize};
 

@@ -13,7 +13,7 @@
 
 use std::collections::BTreeSet;
 
-use ringpost_base::id::{RoomName, StreamKey};
+use ringpost_common::id::{RoomName, StreamKey};
 use ringpost_replication::{EpochId, Offset};
 
 use crate::features::import_progress::RESERVED;

@@ -10,7 +10,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use ringpost_base::id::StreamKey;
+use ringpost_common::id::StreamKey;
 
 use crate::model::{
     Consumer, EventKind, FeedEvent, Key, MembershipRecord, Operation, Reported, Row, Tally, Value,

@@ -7,8 +7,8 @@
 
 use std::collections::BTreeMap;
 
-use ringpost_base::error::{MessageState, Outcome};
-use ringpost_base::id::{StreamKey, UserId};
+use ringpost_common::error::{MessageState, Outcome};
+use ringpost_common::id::{StreamKey, UserId};
 use ringpost_replication::{EpochId, Millis, Offset};
 
 use crate::model::{

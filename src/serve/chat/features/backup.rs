@@ -17,8 +17,8 @@ mod saved;
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap, HashMap, HashSet};
 
-use ringpost_base::error::Outcome;
-use ringpost_base::id::StreamKey;
+use ringpost_common::error::Outcome;
+use ringpost_common::id::StreamKey;
 use ringpost_replication::{Millis, Offset};
 
 use self::recall::{Namesakes, Recalled, Recollection};

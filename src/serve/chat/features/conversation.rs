@@ -1,6 +1,6 @@
 //! [`Conversation`], the committed members of a room.
 
-use ringpost_base::id::{RoomName, StreamKey, UserId};
+use ringpost_common::id::{RoomName, StreamKey, UserId};
 use ringpost_replication::{Offset, Position};
 
 use crate::model::{Key, Membership, MembershipRecord, Version, membership, record};

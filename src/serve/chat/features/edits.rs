@@ -32,8 +32,8 @@
 //! which point those events lose their text permanently. A later tombstone that covers the sender
 //! or the stream replaces it immediately.
 
-use ringpost_base::error::{MessageState, Outcome};
-use ringpost_base::id::StreamKey;
+use ringpost_common::error::{MessageState, Outcome};
+use ringpost_common::id::StreamKey;
 use ringpost_replication::Offset;
 
 use crate::features::reactions;

@@ -6,9 +6,9 @@
 //! the partition's tombstones expire in the meantime. Triggers delete the stream's rows in every
 //! [`Table`](crate::Table), and the room's tally.
 
-use ringpost_base::error::Outcome;
-use ringpost_base::id::{RoomName, StreamKey, UserId};
-use ringpost_base::rpc::Rpc;
+use ringpost_common::error::Outcome;
+use ringpost_common::id::{RoomName, StreamKey, UserId};
+use ringpost_common::rpc::Rpc;
 use ringpost_replication::Offset;
 use serde::{Deserialize, Serialize};
 

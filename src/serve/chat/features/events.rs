@@ -9,8 +9,8 @@
 
 use std::sync::Arc;
 
-use ringpost_base::error::MessageState;
-use ringpost_base::id::{StreamKey, UserId};
+use ringpost_common::error::MessageState;
+use ringpost_common::id::{StreamKey, UserId};
 use ringpost_replication::Offset;
 
 use crate::features::archived_rows;

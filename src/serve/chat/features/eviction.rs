@@ -16,8 +16,8 @@
 
 use std::collections::{BTreeMap, BinaryHeap};
 
-use ringpost_base::id::{StreamKey, UserId};
 use ringpost_cluster::ring::PartitionId;
+use ringpost_common::id::{StreamKey, UserId};
 use ringpost_replication::{Millis, Offset, Position};
 use serde::{Deserialize, Serialize};
 

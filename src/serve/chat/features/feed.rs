@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use ringpost_base::id::StreamKey;
+use ringpost_common::id::StreamKey;
 use ringpost_replication::{Millis, Offset, Position};
 
 use crate::context::Context;

@@ -10,9 +10,9 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, VecDeque};
 use std::sync::Arc;
 
-use ringpost_base::id::StreamKey;
-use ringpost_base::rpc::{LIST_MAX, checked};
 use ringpost_cluster::ring::PartitionId;
+use ringpost_common::id::StreamKey;
+use ringpost_common::rpc::{LIST_MAX, checked};
 use ringpost_replication::{Offset, Position};
 use serde::{Deserialize, Deserializer, Serialize};
 

@@ -3,9 +3,9 @@
 
 use std::ops::Deref;
 
-use ringpost_base::error::Outcome;
-use ringpost_base::id::{StreamKey, UserId};
-use ringpost_base::rpc::{bounded_list, invalid, safe_integer};
+use ringpost_common::error::Outcome;
+use ringpost_common::id::{StreamKey, UserId};
+use ringpost_common::rpc::{bounded_list, invalid, safe_integer};
 use ringpost_replication::{Offset, Position};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 

@@ -1,8 +1,8 @@
 //! Tells a session's node whether the session's user is a member of a room.
 
-use ringpost_base::error::Outcome;
-use ringpost_base::id::{RoomName, StreamKey, UserId};
-use ringpost_base::rpc::Rpc;
+use ringpost_common::error::Outcome;
+use ringpost_common::id::{RoomName, StreamKey, UserId};
+use ringpost_common::rpc::Rpc;
 use ringpost_replication::Position;
 use serde::{Deserialize, Serialize};
 

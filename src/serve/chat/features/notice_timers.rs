@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ringpost_base::config::WebhookEvent;
-use ringpost_base::id::StreamKey;
+use ringpost_common::config::WebhookEvent;
+use ringpost_common::id::StreamKey;
 use ringpost_replication::{Millis, Offset};
 
 use crate::context::Context;

@@ -20,8 +20,8 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use indexmap::IndexSet;
-use ringpost_base::config::WebhookEvent;
-use ringpost_base::id::{StreamKey, UserId};
+use ringpost_common::config::WebhookEvent;
+use ringpost_common::id::{StreamKey, UserId};
 use ringpost_replication::Offset;
 
 use crate::context::Context;

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use ringpost_base::error::Outcome;
-use ringpost_base::id::{RoomName, StreamKey, UserId};
-use ringpost_base::rpc::{self, Rpc, bounded_list};
+use ringpost_common::error::Outcome;
+use ringpost_common::id::{RoomName, StreamKey, UserId};
+use ringpost_common::rpc::{self, Rpc, bounded_list};
 use serde::{Deserialize, Serialize};
 
 use crate::features::room_data;

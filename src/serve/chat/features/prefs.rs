@@ -1,7 +1,7 @@
 //! A member's private settings for a room, which are stored in the membership.
 
-use ringpost_base::error::Outcome;
-use ringpost_base::id::StreamKey;
+use ringpost_common::error::Outcome;
+use ringpost_common::id::StreamKey;
 
 use crate::model::limits::{DETAILS_BYTES, ID_BYTES};
 use crate::model::{Key, MembershipRecord, Message, Operation, PrefsPatch, Version, Versioned};

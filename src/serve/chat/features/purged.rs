@@ -4,8 +4,8 @@
 //! archive can tell which of them an erasure or `--archive-age` covers. Its purge marks the room as
 //! stale. The owner then calls [`begin`], asks which numbers remain, and passes them to [`finish`].
 
-use ringpost_base::error::Outcome;
-use ringpost_base::id::StreamKey;
+use ringpost_common::error::Outcome;
+use ringpost_common::id::StreamKey;
 use ringpost_replication::{EpochId, Offset};
 
 use crate::features::{events, retention, tally};

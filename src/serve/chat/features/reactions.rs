@@ -12,8 +12,8 @@
 //! A tombstone that removes a user's messages is preceded by steps that remove the user's
 //! reactions. These are compacted as soon as they commit, so that the user ID leaves memory.
 
-use ringpost_base::error::Outcome;
-use ringpost_base::id::StreamKey;
+use ringpost_common::error::Outcome;
+use ringpost_common::id::StreamKey;
 use ringpost_replication::Offset;
 
 use crate::model::limits::{Author, ID_BYTES};

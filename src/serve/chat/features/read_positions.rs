@@ -4,10 +4,10 @@
 
 use std::collections::BTreeMap;
 
-use ringpost_base::config::WebhookEvent;
-use ringpost_base::error::Outcome;
-use ringpost_base::id::{RoomName, StreamKey, UserId};
-use ringpost_base::rpc::Rpc;
+use ringpost_common::config::WebhookEvent;
+use ringpost_common::error::Outcome;
+use ringpost_common::id::{RoomName, StreamKey, UserId};
+use ringpost_common::rpc::Rpc;
 use ringpost_replication::{Millis, Offset, Position};
 use serde::{Deserialize, Serialize};
 

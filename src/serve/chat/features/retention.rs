@@ -9,7 +9,7 @@
 
 use std::collections::BTreeSet;
 
-use ringpost_base::id::StreamKey;
+use ringpost_common::id::StreamKey;
 use ringpost_replication::{Millis, Offset, StateMachine as _};
 
 use crate::context::Context;

@@ -1,8 +1,8 @@
 //! A room's data: one JSON object that backends patch and members can see.
 
-use ringpost_base::error::Outcome;
-use ringpost_base::id::{RoomName, StreamKey};
-use ringpost_base::rpc::Rpc;
+use ringpost_common::error::Outcome;
+use ringpost_common::id::{RoomName, StreamKey};
+use ringpost_common::rpc::Rpc;
 use serde::{Deserialize, Serialize};
 
 use crate::features::conversation::Conversation;

@@ -4,10 +4,10 @@
 //! Each entry keeps the highest version of its membership, so duplicated and reordered writes are
 //! harmless. The `conversations` subsystem carries changes from the rooms to the indexes.
 
-use ringpost_base::error::Outcome;
-use ringpost_base::id::{RoomName, StreamKey, UserId};
-use ringpost_base::rpc::safe_integer;
-use ringpost_base::rpc::{Rpc, bounded_list, invalid};
+use ringpost_common::error::Outcome;
+use ringpost_common::id::{RoomName, StreamKey, UserId};
+use ringpost_common::rpc::safe_integer;
+use ringpost_common::rpc::{Rpc, bounded_list, invalid};
 use ringpost_replication::Millis;
 use ringpost_replication::Offset;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};

@@ -17,7 +17,7 @@
 
 use std::sync::Arc;
 
-use ringpost_base::id::StreamKey;
+use ringpost_common::id::StreamKey;
 use ringpost_replication::Offset;
 
 use crate::features::offset_samples::OffsetSamples;

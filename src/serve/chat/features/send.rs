@@ -3,8 +3,8 @@
 //! This is the hot path, so it bypasses [`Command`](crate::Command): a sender's messages arrive in
 //! batches, and each gets its own outcome.
 
-use ringpost_base::error::Outcome;
-use ringpost_base::id::StreamKey;
+use ringpost_common::error::Outcome;
+use ringpost_common::id::StreamKey;
 use ringpost_replication::{Journal, Offset};
 
 use crate::features::archived_targets::ArchivedTargets;

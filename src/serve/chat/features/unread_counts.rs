@@ -16,8 +16,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ringpost_base::error::MessageState;
-use ringpost_base::id::{StreamKey, UserId};
+use ringpost_common::error::MessageState;
+use ringpost_common::id::{StreamKey, UserId};
 use ringpost_replication::Offset;
 
 use crate::features::tally;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use ringpost_base::id::StreamKey;
+use ringpost_common::id::StreamKey;
 use ringpost_replication::{Millis, Offset};
 
 use crate::features::edits::STEP_BYTES_MAX;

@@ -1,7 +1,7 @@
 //! The values that tie a partition to the archive. See `docs/internals/passivation.md`.
 
-use ringpost_base::id::{StreamKey, UserId};
-use ringpost_base::rpc::safe_integer;
+use ringpost_common::id::{StreamKey, UserId};
+use ringpost_common::rpc::safe_integer;
 use ringpost_replication::{Millis, Offset};
 use serde::{Deserialize, Serialize};
 
@@ -106,7 +106,7 @@ pub struct Checkpoint {
     /// The number of members, which reveals whether the archive has all of their rows.
     pub members: u64,
     /// The messages that were in memory, sorted by offset.
-    #[serde(with = "ringpost_base::rpc::compact")]
+    #[serde(with = "ringpost_common::rpc::compact")]
     pub messages: Vec<Outline>,
 }
 

@@ -14,8 +14,8 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard};
 
-use ringpost_base::error::Outcome;
 use ringpost_base::util::lock::locked;
+use ringpost_common::error::Outcome;
 use ringpost_replication::Millis;
 
 use crate::model::limits::{Author, ByAuthor, ID_BYTES, percent_of, shrink};
@@ -534,7 +534,7 @@ impl Budget {
 
 #[cfg(test)]
 mod tests {
-    use ringpost_base::id::UserId;
+    use ringpost_common::id::UserId;
 
     use super::*;
 

@@ -7,9 +7,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use ringpost_base::error::Outcome;
-use ringpost_base::rpc::invalid;
-use ringpost_base::util::json_text::unescaped;
+use ringpost_common::error::Outcome;
+use ringpost_common::rpc::invalid;
+use ringpost_common::util::json_text::unescaped;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::value::RawValue;
 use utoipa::ToSchema;

@@ -3,8 +3,8 @@
 //! *Invariant:* [`Entry::message`] does not include uncompacted changes. Use [`Entry::as_of`] to
 //! show a message. A `through` parameter is the offset of the last change to take into account.
 
-use ringpost_base::error::MessageState;
-use ringpost_base::id::{SessionId, UserId};
+use ringpost_common::error::MessageState;
+use ringpost_common::id::{SessionId, UserId};
 use ringpost_replication::{Millis, Offset, Position};
 
 use crate::model::budget::Usage;

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use ringpost_base::config::WebhookEvent;
-use ringpost_base::id::{StreamKey, UserId};
+use ringpost_common::config::WebhookEvent;
+use ringpost_common::id::{StreamKey, UserId};
 use serde::{Deserialize, Serialize};
 
 use super::budget::BacklogShare;

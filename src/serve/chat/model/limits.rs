@@ -4,8 +4,8 @@ use std::collections::HashMap;
 use std::hash::{BuildHasher, Hash, RandomState};
 use std::sync::LazyLock;
 
-use ringpost_base::error::Outcome;
-use ringpost_base::id::{ANONYMOUS_PREFIX, StreamKey, account_of};
+use ringpost_common::error::Outcome;
+use ringpost_common::id::{ANONYMOUS_PREFIX, StreamKey, account_of};
 use ringpost_replication::Millis;
 use serde::Deserialize;
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use ringpost_base::id::{RoomName, UserId};
+use ringpost_common::id::{RoomName, UserId};
 use ringpost_replication::Offset;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

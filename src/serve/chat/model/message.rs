@@ -6,10 +6,10 @@ use std::fmt;
 use std::sync::Arc;
 
 use ring::digest::{Context, SHA256};
-use ringpost_base::error::{MessageState, Outcome};
-use ringpost_base::id::{SessionId, StreamKey, UserId};
-use ringpost_base::rpc::{invalid, safe_integer};
-use ringpost_base::util::json_text::truncate_json;
+use ringpost_common::error::{MessageState, Outcome};
+use ringpost_common::id::{SessionId, StreamKey, UserId};
+use ringpost_common::rpc::{invalid, safe_integer};
+use ringpost_common::util::json_text::truncate_json;
 use ringpost_replication::Offset;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -545,7 +545,7 @@ pub(crate) fn digest<const N: usize>(stream: &StreamKey, texts: &[&str]) -> [u8;
 
 #[cfg(test)]
 mod tests {
-    use ringpost_base::id::{RoomName, SessionId};
+    use ringpost_common::id::{RoomName, SessionId};
 
     use super::*;
 

@@ -1,9 +1,9 @@
 //! Message metadata, and its packed encoding within the message's text.
 
 use super::version::Version;
-pub use ringpost_base::error::MessageState;
-use ringpost_base::id::{SessionId, UserId};
-use ringpost_base::rpc::{invalid, safe_integer};
+pub use ringpost_common::error::MessageState;
+use ringpost_common::id::{SessionId, UserId};
+use ringpost_common::rpc::{invalid, safe_integer};
 use ringpost_replication::Offset;
 use serde::{Deserialize, Deserializer, Serialize};
 

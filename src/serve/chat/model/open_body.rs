@@ -8,7 +8,7 @@
 use std::borrow::Cow;
 use std::ops::Range;
 
-use ringpost_base::util::json_text::{decoded_len, prefix, range_within};
+use ringpost_common::util::json_text::{decoded_len, prefix, range_within};
 use serde::Deserialize;
 use serde_json::value::RawValue;
 

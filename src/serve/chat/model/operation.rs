@@ -5,9 +5,9 @@
 
 use std::sync::Arc;
 
-use ringpost_base::id::RoomName;
-use ringpost_base::id::{StreamKey, UserId};
 use ringpost_cluster::ring::PartitionId;
+use ringpost_common::id::RoomName;
+use ringpost_common::id::{StreamKey, UserId};
 use ringpost_replication::{Millis, Offset};
 
 use crate::model::archive::{Activation, Sequence, Stub};

@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use ringpost_base::util::json_text::{prefix, range_within, truncate_json};
+use ringpost_common::util::json_text::{prefix, range_within, truncate_json};
 
 use super::open_body::Addition;
 use super::part::{Part, parts_of};

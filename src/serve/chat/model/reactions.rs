@@ -4,8 +4,8 @@ use std::fmt;
 use std::sync::Arc;
 
 use indexmap::IndexMap;
-use ringpost_base::error::Outcome;
-use ringpost_base::id::UserId;
+use ringpost_common::error::Outcome;
+use ringpost_common::id::UserId;
 use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer as _, Serialize};
 use utoipa::ToSchema;

@@ -1,6 +1,6 @@
 //! [`MessageRecord`], a message outside its stream.
 
-use ringpost_base::id::UserId;
+use ringpost_common::id::UserId;
 use ringpost_replication::{Millis, Offset, Position};
 
 use crate::model::message::Message;

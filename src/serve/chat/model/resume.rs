@@ -1,6 +1,6 @@
 //! Where a client asks to resume a stream, and where it actually does.
 
-use ringpost_base::id::{StreamKey, UserId};
+use ringpost_common::id::{StreamKey, UserId};
 use ringpost_replication::{EpochId, Millis, Offset, Position};
 use serde::{Deserialize, Serialize};
 

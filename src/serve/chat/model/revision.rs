@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use ringpost_base::error::MessageState;
-use ringpost_base::id::SessionId;
+use ringpost_common::error::MessageState;
+use ringpost_common::id::SessionId;
 use ringpost_replication::Offset;
 
 use crate::model::limits::{Author, ENTRY_BYTES, REVISION_BYTES};

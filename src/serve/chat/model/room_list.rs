@@ -1,7 +1,7 @@
 //! The archive query for a user's passive rooms, and its result.
 
-use ringpost_base::id::{RoomName, UserId};
-use ringpost_base::rpc::{bounded_list, safe_integer};
+use ringpost_common::id::{RoomName, UserId};
+use ringpost_common::rpc::{bounded_list, safe_integer};
 use serde::{Deserialize, Serialize};
 
 use crate::model::record::MessageRecord;

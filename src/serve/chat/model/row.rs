@@ -20,8 +20,8 @@
 
 use std::sync::Arc;
 
-use ringpost_base::id::{RoomName, StreamKey, UserId};
-use ringpost_base::rpc::invalid;
+use ringpost_common::id::{RoomName, StreamKey, UserId};
+use ringpost_common::rpc::invalid;
 use ringpost_replication::Offset;
 use serde::{Deserialize, Deserializer, Serialize};
 use smol_str::SmolStr;
@@ -204,7 +204,7 @@ impl Key {
 pub enum Value {
     /// The value of [`Key::Tally`].
     Tally(Arc<Tally>),
-    /// The value of [`Key::Table`] or [`Key::Restore`], encoded as a [`Payload`](ringpost_base::rpc::Payload).
+    /// The value of [`Key::Table`] or [`Key::Restore`], encoded as a [`Payload`](ringpost_common::rpc::Payload).
     Encoded(Arc<[u8]>),
     /// A value of [`Key::Member`].
     Member(MembershipRecord),

@@ -4,9 +4,9 @@ use std::cell::OnceCell;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
-use ringpost_base::config::Shares;
-use ringpost_base::error::Outcome;
-use ringpost_base::id::{StreamKey, UserId};
+use ringpost_common::config::Shares;
+use ringpost_common::error::Outcome;
+use ringpost_common::id::{StreamKey, UserId};
 use ringpost_replication::{Millis, Offset};
 
 use crate::model::budget::Usage;

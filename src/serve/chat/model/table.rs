@@ -2,8 +2,8 @@
 
 use std::borrow::Cow;
 
-use ringpost_base::id::RoomName;
-use ringpost_base::rpc::{Payload, Portable};
+use ringpost_common::id::RoomName;
+use ringpost_common::rpc::{Payload, Portable};
 
 use crate::model::row::{Key, TableKey, Value};
 
@@ -31,7 +31,7 @@ pub trait Table {
     /// Identifies a row within its stream. Use `()` for a table with a single row.
     type Key: RowKey;
 
-    /// The content of a row. It follows the compatibility rules of [`ringpost_base::rpc`].
+    /// The content of a row. It follows the compatibility rules of [`ringpost_common::rpc`].
     type Value: Portable;
 }
 
@@ -101,7 +101,7 @@ pub fn encode<T: Table>(value: T::Value) -> Value {
 /// Returns the value of a row of `T`, or `None` if the row is a tombstone or is not a valid value.
 pub fn decode<T: Table>(value: &Value) -> Option<T::Value> {
     match value {
-        Value::Encoded(bytes) => ringpost_base::rpc::decode(bytes).ok(),
+        Value::Encoded(bytes) => ringpost_common::rpc::decode(bytes).ok(),
         _ => None,
     }
 }

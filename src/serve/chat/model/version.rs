@@ -1,6 +1,6 @@
 //! Versions, which order changes made by different owners.
 
-use ringpost_base::rpc::safe_integer;
+use ringpost_common::rpc::safe_integer;
 use serde::{Deserialize, Serialize};
 
 /// A hybrid logical clock timestamp (Kulkarni et al., *Logical Physical Clocks*, 2014), packed into

@@ -1,7 +1,7 @@
 //! A replica's contents as plain data, for transfer to another node or to disk.
 
-use ringpost_base::id::StreamKey;
 use ringpost_cluster::ring::PartitionId;
+use ringpost_common::id::StreamKey;
 use ringpost_replication::{Millis, Offset};
 
 use crate::model::{Entry, MessageKey, Row, StreamHash, Timeline, Version};

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
-use ringpost_base::id::StreamKey;
+use ringpost_common::id::StreamKey;
 use ringpost_replication::{History, Offset, Position};
 
 use crate::model::{Budget, Consumer, EventKind, FeedEvent, FeedUsage, Row, Usage};

@@ -1,8 +1,8 @@
 //! Tests of journal backpressure, and of replay with missing records. None of them touches a disk.
 
 use proptest::prelude::*;
-use ringpost_base::id::UserId;
 use ringpost_cluster::ring::PartitionId;
+use ringpost_common::id::UserId;
 use ringpost_replication::{Chunk as _, Operation as _, Replay, ReplicaExtent, RetainedOperation};
 
 use super::testing::state_of;

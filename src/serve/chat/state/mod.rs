@@ -25,8 +25,8 @@ mod unindexed;
 
 use std::sync::Arc;
 
-use ringpost_base::id::StreamKey;
 use ringpost_cluster::ring::PartitionId;
+use ringpost_common::id::StreamKey;
 use ringpost_replication::{
     Applied, ChunkSpace, History, Millis, Offset, StateMachine, TransferStart,
 };

@@ -9,9 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
-use ringpost_base::id::RoomName;
-use ringpost_base::id::{StreamKey, UserId};
-use ringpost_base::util::paged_map::PagedMap;
+use ringpost_common::id::RoomName;
+use ringpost_common::id::{StreamKey, UserId};
+use ringpost_common::util::paged_map::PagedMap;
 use ringpost_replication::Offset;
 
 use crate::model::limits::{Author, DETAILS_BYTES, GROUP_BYTES, UNSETTLED_BYTES};

@@ -6,7 +6,7 @@
 
 use std::collections::VecDeque;
 
-use ringpost_base::id::StreamKey;
+use ringpost_common::id::StreamKey;
 use ringpost_replication::{ChunkSpace, Millis, Offset, TransferStart};
 
 use crate::model::{Key, MessageKey, Row};

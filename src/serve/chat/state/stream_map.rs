@@ -3,7 +3,7 @@
 use std::hash::{BuildHasher as _, RandomState};
 
 use hashbrown::HashTable;
-use ringpost_base::id::StreamKey;
+use ringpost_common::id::StreamKey;
 
 use crate::model::Stream;
 

@@ -1,6 +1,6 @@
 //! Test helpers that inspect and copy replicas.
 
-use ringpost_base::id::StreamKey;
+use ringpost_common::id::StreamKey;
 use ringpost_replication::Millis;
 
 use crate::state::Replica;

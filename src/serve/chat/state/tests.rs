@@ -1,5 +1,5 @@
-use ringpost_base::config::WebhookEvent;
-use ringpost_base::id::{RoomName, UserId};
+use ringpost_common::config::WebhookEvent;
+use ringpost_common::id::{RoomName, UserId};
 
 use super::testing::{duplicate, state_of};
 use super::*;

@@ -8,13 +8,16 @@ mod tables;
 
 use std::time::Duration;
 
-use ringpost_base::config::{MinCopies, Shares, millis};
-use ringpost_base::id::{Generation, NodeId, RoomName, UserId};
-use ringpost_base::metrics::counters::Counters;
-use ringpost_cluster::map::{PartitionMap, fixture};
+use ringpost_base::config::millis;
+use ringpost_base::id::{Generation, NodeId};
 use ringpost_cluster::ring::view::MemberState::Alive;
 use ringpost_cluster::ring::view::{Member, MemberState, Standing, View};
 use ringpost_cluster::ring::{Partitions, Seed};
+use ringpost_common::config::{MinCopies, Shares};
+use ringpost_common::id::{RoomName, UserId};
+use ringpost_common::metrics::counters::Counters;
+use ringpost_map::advertised::Storage;
+use ringpost_map::{PartitionMap, fixture};
 use ringpost_replication::{
     Effect, FencingToken, Follow, IfBehind, LocalDisk, Owners, Placement, StateMachine as _,
 };
@@ -51,14 +54,12 @@ fn view(me: &str, members: &[(&str, MemberState)], partitions: Partitions) -> Vi
         url: Arc::from("ws://127.0.0.1:2"),
         weight: 1,
         zone: None,
-        replicas: 2,
+        metadata: Storage::in_memory(2).into(),
         draining: false,
         leaving: false,
         restarts: false,
         unstable: None,
-        app: None,
         standing: Standing::FULL,
-        disk: None,
         state: *state,
     });
     View::new(

@@ -9,9 +9,9 @@
 
 use std::fmt;
 
-use ringpost_base::error::Outcome;
-use ringpost_base::id::UserId;
-use ringpost_base::rpc::{Call, Payload, Rpc, RpcType};
+use ringpost_common::error::Outcome;
+use ringpost_common::id::UserId;
+use ringpost_common::rpc::{Call, Payload, Rpc, RpcType};
 
 use crate::model::MessageKey;
 use crate::transaction::event::{Event, FollowUp};

@@ -2,8 +2,8 @@
 
 use crate::model::ListQuery;
 use crate::model::PageQuery;
-use ringpost_base::id::{RoomName, StreamKey, UserId};
-use ringpost_base::rpc::Call;
+use ringpost_common::id::{RoomName, StreamKey, UserId};
+use ringpost_common::rpc::Call;
 use ringpost_replication::Offset;
 
 use crate::model::{

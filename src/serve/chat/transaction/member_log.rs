@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use ringpost_base::id::{StreamKey, UserId};
+use ringpost_common::id::{StreamKey, UserId};
 use ringpost_replication::{Millis, Offset};
 
 use crate::model::{Key, Operation, Prefs, Row, Value, Versioned, membership, record};
@@ -262,7 +262,7 @@ impl MemberLog {
 mod tests {
     use std::sync::Arc;
 
-    use ringpost_base::id::RoomName;
+    use ringpost_common::id::RoomName;
     use ringpost_replication::EpochId;
 
     use super::*;

@@ -15,8 +15,8 @@ pub(crate) mod view;
 
 use std::collections::VecDeque;
 
-use ringpost_base::error::Outcome;
-use ringpost_base::id::StreamKey;
+use ringpost_common::error::Outcome;
+use ringpost_common::id::StreamKey;
 use ringpost_replication::{Log, Offset};
 
 pub use self::event::{Event, FollowUp, Lookup};

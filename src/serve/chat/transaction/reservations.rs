@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use ringpost_base::id::{RoomName, UserId};
+use ringpost_common::id::{RoomName, UserId};
 
 #[derive(Debug)]
 struct Reservation {

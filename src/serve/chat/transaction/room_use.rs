@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use ringpost_base::id::StreamKey;
+use ringpost_common::id::StreamKey;
 use ringpost_replication::{Millis, Offset};
 
 /// What an owner has observed about one active conversation.

@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use ringpost_base::id::StreamKey;
+use ringpost_common::id::StreamKey;
 use ringpost_replication::Offset;
 
 use crate::model::{Key, Operation, Run, Sender, Versioned};

@@ -1,7 +1,7 @@
 //! [`View`], through which readers see the committed state of a partition.
 
-use ringpost_base::error::Outcome;
-use ringpost_base::id::StreamKey;
+use ringpost_common::error::Outcome;
+use ringpost_common::id::StreamKey;
 use ringpost_replication::{EpochId, Offset, Position};
 
 use crate::context::Context;

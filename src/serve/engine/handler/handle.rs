@@ -4,9 +4,10 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use futures_util::TryFutureExt as _;
-use ringpost_base::error::{ErrorCode, Rejection};
-use ringpost_base::id::{NodeId, RoomName, StreamKey, UserId};
+use ringpost_base::id::NodeId;
 use ringpost_chat::{Addition, Data, OpenTimeout, Prefs, PrefsPatch};
+use ringpost_common::error::{ErrorCode, Rejection};
+use ringpost_common::id::{RoomName, StreamKey, UserId};
 use ringpost_protocol::api::query::ROOM_USERS_MAX;
 use ringpost_protocol::api::user::{Removal, UserSession};
 use ringpost_protocol::client::conversation::{

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use ringpost_base::error::Rejection;
-use ringpost_base::id::RoomName;
+use ringpost_common::error::Rejection;
+use ringpost_common::id::RoomName;
 use ringpost_protocol::client::SendRequest;
 
 use super::session::Session;

@@ -7,9 +7,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use hyper::http::Extensions;
-use ringpost_base::error::{CloseCode, ErrorCode};
-use ringpost_base::id::{RoomName, SessionId, UserId};
 use ringpost_base::util::lock::locked_ignoring_poison;
+use ringpost_common::error::{CloseCode, ErrorCode};
+use ringpost_common::id::{RoomName, SessionId, UserId};
 
 use super::handle::{Handle, new_message_id};
 use super::verdict::Body;

@@ -1,6 +1,6 @@
 //! The handler trait that applications implement.
 
-use ringpost_base::id::RoomName;
+use ringpost_common::id::RoomName;
 
 use super::session::Session;
 use super::verdict::{Body, Incoming, Rejection, SessionError, Verdict};

@@ -7,8 +7,8 @@ use clap::ValueEnum as _;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-pub use ringpost_base::error::Rejection;
-use ringpost_base::error::{CloseCode, ErrorCode};
+pub use ringpost_common::error::Rejection;
+use ringpost_common::error::{CloseCode, ErrorCode};
 pub use ringpost_protocol::client::SendKind;
 use ringpost_protocol::client::{Qos, Recipient, SendRequest, check_body};
 

@@ -1,11 +1,11 @@
 //! Requests from partition owners to the archive. A separate task queries the database, so no lock
 //! is held while they run.
 
-use ringpost_base::id::RoomName;
-use ringpost_base::id::UserId;
 use ringpost_chat::ListQuery;
 use ringpost_chat::features::import::Portion;
 use ringpost_chat::{ArchivePage, Coverage, Cursor, Lookup, ReadMark, RestorePart};
+use ringpost_common::id::RoomName;
+use ringpost_common::id::UserId;
 use ringpost_messaging::limits::cpu::CpuCounter;
 use ringpost_messaging::subsystem::Response;
 

@@ -6,12 +6,12 @@ use super::replies::ReplyTo;
 use std::time::Instant;
 
 use ringpost_base::config::millis;
-use ringpost_base::error::Outcome;
-use ringpost_base::id::{RoomName, StreamKey};
 use ringpost_chat::features::activation::{self, Load, LoadTicket};
 use ringpost_chat::features::backup::recall::Recollection;
 use ringpost_chat::{ArchivedRoom, Budget, Mode, RestorePart, Transaction, View};
 use ringpost_cluster::ring::PartitionId;
+use ringpost_common::error::Outcome;
+use ringpost_common::id::{RoomName, StreamKey};
 use ringpost_messaging::subsystem::{Caller, Response};
 use std::sync::Arc;
 use tokio::sync::oneshot;

@@ -22,16 +22,16 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use arc_swap::{ArcSwap, Guard};
-use ringpost_base::config::MinCopies;
-use ringpost_base::error::Outcome;
 use ringpost_base::id::NodeId;
-use ringpost_base::metrics::counters::Counters;
-use ringpost_base::rpc::Rpc;
 use ringpost_base::util::lock::locked;
-use ringpost_cluster::map::identity::PeerFilter;
-use ringpost_cluster::map::{EntryChange, EntryChanges, MapState, Record};
 use ringpost_cluster::ring::Digest;
 use ringpost_cluster::ring::view::{Member, MemberState, View};
+use ringpost_common::config::MinCopies;
+use ringpost_common::error::Outcome;
+use ringpost_common::metrics::counters::Counters;
+use ringpost_common::rpc::Rpc;
+use ringpost_map::identity::PeerFilter;
+use ringpost_map::{EntryChange, EntryChanges, MapState, Record};
 use ringpost_messaging::feed::LostNodes;
 use ringpost_messaging::subsystem::{Links as _, PeerRequest};
 use ringpost_net::peer::Slowdown;
@@ -437,7 +437,7 @@ impl Cluster {
             .members
             .iter()
             .filter(|member| member.id != self.me);
-        others.filter(|member| member.accepts_replicas()).count() >= self.min_copies()
+        others.filter(|member| member.can_own()).count() >= self.min_copies()
     }
 
     // ---- Quorum and the partition map -----------------------------------------------------------

@@ -3,9 +3,9 @@
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use ringpost_base::error::Outcome;
-use ringpost_base::rpc::SafeInteger;
 use ringpost_base::util::lock::locked;
+use ringpost_common::error::Outcome;
+use ringpost_common::rpc::SafeInteger;
 use ringpost_messaging::subsystem::Response;
 use ringpost_protocol::api::sessions::SessionCommand;
 use ringpost_protocol::link::ReplyBody;

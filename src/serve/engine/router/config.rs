@@ -4,8 +4,9 @@ use std::fmt::Debug;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use ringpost_base::config::{Config, millis};
+use ringpost_base::config::millis;
 use ringpost_chat::{FeedConfig, FeedFilter, PartitionConfig, StreamLimits, WhenFull, percent_of};
+use ringpost_common::config::Config;
 use ringpost_messaging::auth::access::Access;
 use ringpost_messaging::auth::login::TicketKey;
 use ringpost_messaging::delivery::FAN_OUT_WORK;

@@ -4,8 +4,8 @@
 //! continuation is plain data. It is stored in a link, partition or subsystem until the response
 //! arrives, and is then passed to [`Router::resume`](super::Router::resume).
 
-use ringpost_base::id::StreamKey;
 use ringpost_chat::Skipped;
+use ringpost_common::id::StreamKey;
 use ringpost_messaging::delivery::{inboxes, member_sessions, rooms, subscribers, transients};
 use ringpost_messaging::feed::InboxWatch;
 use ringpost_messaging::limits::cpu::CpuCounter;

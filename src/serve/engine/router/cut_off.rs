@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use ringpost_base::id::{SessionId, UserId};
+use ringpost_common::id::{SessionId, UserId};
 
 use super::session::Session;
 

@@ -34,14 +34,8 @@ use std::time::{Duration, Instant};
 
 use arc_swap::Guard;
 use ringpost_base::config::millis;
-use ringpost_base::error::{ErrorCode, Outcome, Rejection};
-use ringpost_base::id::{Generation, NodeId, Quoted, RoomName, StreamKey, UserId};
-use ringpost_base::metrics::counters::Counters;
-use ringpost_base::metrics::timings::Timings;
-use ringpost_base::rpc::{self, DecodeError, Rpc, SafeInteger};
+use ringpost_base::id::{Generation, NodeId, Quoted};
 use ringpost_base::util::lock::locked;
-use ringpost_base::util::span;
-use ringpost_base::util::trace::TraceContext;
 use ringpost_chat::features::import::ImportRooms;
 use ringpost_chat::features::member_check::MemberGrant;
 use ringpost_chat::features::{feed, room_index};
@@ -50,9 +44,17 @@ use ringpost_chat::{
     PartitionSet, Position, Process, Replica, ReplicaMessage, Resume, SendCondition,
     SenderTombstones, Served, State, Store,
 };
-use ringpost_cluster::map;
 use ringpost_cluster::ring::PartitionId;
-use ringpost_cluster::ring::view::{DiskState, View};
+use ringpost_cluster::ring::view::View;
+use ringpost_common::error::{ErrorCode, Outcome, Rejection};
+use ringpost_common::id::{RoomName, StreamKey, UserId};
+use ringpost_common::metrics::counters::Counters;
+use ringpost_common::metrics::timings::Timings;
+use ringpost_common::rpc::{self, DecodeError, Rpc, SafeInteger};
+use ringpost_common::util::span;
+use ringpost_common::util::trace::TraceContext;
+use ringpost_map::MapState;
+use ringpost_map::advertised::DiskState;
 use ringpost_messaging::conversations::missed::MissedRooms;
 use ringpost_messaging::conversations::workflow::Workflow;
 use ringpost_messaging::conversations::{self, Conversations, Task, WALK_STEP};
@@ -258,8 +260,8 @@ impl Router {
         };
         let sessions = Sessions::new(&config, first_session, clock.clone(), services);
         // Reject a client that is waiting for a slot before its handshake times out.
-        let slot_wait_max =
-            (!node.limits.overload_delay.is_zero()).then_some(node.limits.handshake_timeout / 2);
+        let slot_wait_max = (!node.limits.overload_delay.is_zero())
+            .then_some(node.connections.handshake_timeout / 2);
         Self {
             timings: Timings::default(),
             ticks: AtomicU32::new(0),
@@ -1738,7 +1740,7 @@ impl Router {
     }
 
     /// Applies the latest partition map and this node's status in it.
-    pub fn apply_map_state(&self, map_state: map::MapState) {
+    pub fn apply_map_state(&self, map_state: MapState) {
         if let Some(new) = self.cluster.with_map_state(map_state) {
             self.change_topology(&new);
         } else if self.observe_majority() {

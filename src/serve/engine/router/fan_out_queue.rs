@@ -3,8 +3,8 @@
 use std::collections::VecDeque;
 use std::sync::Mutex;
 
-use ringpost_base::id::RoomName;
 use ringpost_base::util::lock::locked;
+use ringpost_common::id::RoomName;
 use tokio::sync::Notify;
 
 /// Rooms with messages still to deliver to their listeners. Each room appears at most once, which

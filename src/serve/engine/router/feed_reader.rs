@@ -3,9 +3,9 @@
 
 use std::sync::Arc;
 
-use ringpost_base::id::StreamKey;
 use ringpost_chat::{Consumer, Context, FeedEvent, Store};
 use ringpost_chat::{Offset, Transaction};
+use ringpost_common::id::StreamKey;
 use ringpost_messaging::feed::reader::{Reader, Shards};
 use ringpost_messaging::feed::{Health, QueueConfig, Response, Settled};
 

@@ -4,9 +4,9 @@ use std::fmt::Debug;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use ringpost_base::config::WebhookEvent;
-use ringpost_base::error::Outcome;
-use ringpost_base::id::{RoomName, UserId};
+use ringpost_common::config::WebhookEvent;
+use ringpost_common::error::Outcome;
+use ringpost_common::id::{RoomName, UserId};
 use ringpost_messaging::feed::Payload;
 use ringpost_protocol::api::sessions::SessionCommand;
 

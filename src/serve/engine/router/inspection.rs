@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, OnceLock};
 
-use ringpost_base::id::{RoomName, StreamKey};
-use ringpost_base::metrics::history::History;
 use ringpost_base::util::json::to_vec;
 use ringpost_base::util::lock::locked;
 use ringpost_cluster::ring::PartitionId;
 use ringpost_cluster::ring::view::View;
+use ringpost_common::id::{RoomName, StreamKey};
+use ringpost_common::metrics::history::History;
 use ringpost_messaging::subsystem::SessionHandle as _;
 use ringpost_net::runtime::controls::ProcessControls;
 use ringpost_protocol::inspect::{

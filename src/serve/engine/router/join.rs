@@ -19,10 +19,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use std::vec;
 
-use ringpost_base::error::{CloseCode, ErrorCode, Outcome, Rejection};
-use ringpost_base::id::RoomName;
 use ringpost_base::util::lock::locked;
 use ringpost_chat::{Position, StreamHistory};
+use ringpost_common::error::{CloseCode, ErrorCode, Outcome, Rejection};
+use ringpost_common::id::RoomName;
 use ringpost_messaging::delivery;
 use ringpost_messaging::subsystem::SessionHandle as _;
 use ringpost_protocol::api::sessions::Subscription;

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use ringpost_base::error::Outcome;
 use ringpost_chat::Journal;
-use ringpost_cluster::ring::view::DiskState;
+use ringpost_common::error::Outcome;
+use ringpost_map::advertised::DiskState;
 use ringpost_protocol::link::Compaction;
 use ringpost_replication::LocalDisk;
 use tokio::sync::Notify;

@@ -18,9 +18,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use ringpost_base::id::{NodeId, StreamKey};
-use ringpost_base::metrics::counters::Counters;
+use ringpost_base::id::NodeId;
 use ringpost_base::util::lock::locked;
+use ringpost_common::id::StreamKey;
+use ringpost_common::metrics::counters::Counters;
 use ringpost_messaging::limits::overload::{
     self, MessageBacklog, RecentWork, Tolerance, TypicalSender,
 };

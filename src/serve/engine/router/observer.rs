@@ -11,10 +11,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use arc_swap::ArcSwap;
-use ringpost_base::error::{ErrorCode, Rejection};
-use ringpost_base::id::{NodeId, RoomName, StreamKey, UserId};
-use ringpost_base::metrics::counters::Counters;
+use ringpost_base::id::NodeId;
 use ringpost_base::util::lock::locked;
+use ringpost_common::error::{ErrorCode, Rejection};
+use ringpost_common::id::{RoomName, StreamKey, UserId};
+use ringpost_common::metrics::counters::Counters;
 use ringpost_protocol::client::{
     CallError, Event, Message, Outgoing, Receipt, Reply, StoredMessage, TransientMessages,
 };

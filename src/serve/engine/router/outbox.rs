@@ -16,10 +16,10 @@ use std::sync::{Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
-use ringpost_base::error::CloseCode;
-use ringpost_base::id::UserId;
 use ringpost_base::util::lock::locked;
 use ringpost_chat::Message;
+use ringpost_common::error::CloseCode;
+use ringpost_common::id::UserId;
 use ringpost_messaging::delivery::PACED_BYTES;
 use ringpost_messaging::subsystem::Queued;
 use ringpost_protocol::client::{Close, Event, Outgoing};

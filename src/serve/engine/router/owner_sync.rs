@@ -8,9 +8,9 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use ringpost_base::error::Outcome;
 use ringpost_base::id::NodeId;
 use ringpost_base::util::lock::locked;
+use ringpost_common::error::Outcome;
 use ringpost_messaging::subsystem::Links as _;
 use ringpost_protocol::link::{GetOwners, ReplyBody};
 use ringpost_replication::OwnerTable;

@@ -10,10 +10,11 @@
 
 use std::collections::BTreeMap;
 
-use ringpost_base::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
-use ringpost_base::rpc::{Call, Rpc};
+use ringpost_base::id::NodeId;
 use ringpost_chat::features::history;
 use ringpost_chat::{ChangeKind, Mode, Residency, Store};
+use ringpost_common::id::{RoomName, SessionId, StreamKey, UserId};
+use ringpost_common::rpc::{Call, Rpc};
 use ringpost_messaging::delivery::pages::ReadHistory;
 use ringpost_messaging::subsystem::Context;
 use ringpost_protocol::link::{Contents, PeerId, Request};

@@ -13,8 +13,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use ringpost_base::id::NodeId;
-use ringpost_base::metrics::counters::Counters;
 use ringpost_base::util::lock::locked;
+use ringpost_common::metrics::counters::Counters;
 use ringpost_protocol::link::DELAY_MAX;
 
 use crate::clock::NodeClock;

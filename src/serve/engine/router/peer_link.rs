@@ -7,9 +7,9 @@ use std::time::Instant;
 
 use futures_util::task::AtomicWaker;
 use ringpost_base::id::NodeId;
-use ringpost_base::metrics::counters::Counters;
 use ringpost_base::util::lock::locked;
 use ringpost_cluster::ring::view::Member;
+use ringpost_common::metrics::counters::Counters;
 use ringpost_messaging::auth::login::TicketKey;
 use ringpost_messaging::limits::overload::MessageBacklog;
 use ringpost_protocol::link::{Link, PeerId, Request};

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 
 use ringpost_base::util::lock::locked;
-use ringpost_cluster::map::EntryChange;
 use ringpost_cluster::ring::PartitionId;
+use ringpost_map::EntryChange;
 use tokio::sync::Notify;
 
 /// Batches proposals so that one record covers many partitions. No other lock is acquired while its

@@ -4,10 +4,10 @@ use std::iter;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use ringpost_base::config::Redirect;
 use ringpost_base::id::NodeId;
 use ringpost_base::util::lock::locked;
 use ringpost_cluster::ring::view::{Member, View};
+use ringpost_common::config::Redirect;
 use ringpost_messaging::auth::login::ticket::TICKET_MS;
 use ringpost_messaging::auth::login::{BadTicket, Principal, SpentTickets, TicketKey};
 use ringpost_protocol::client::redirect;

@@ -21,14 +21,14 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use ringpost_base::config::millis;
-use ringpost_base::error::Outcome;
-use ringpost_base::id::StreamKey;
 use ringpost_chat::features::erasure;
 use ringpost_chat::features::erasure::TombstoneScope;
 use ringpost_chat::{
     Key, Mode, SearchStep, SenderTombstone, SenderTombstones, Store, Transaction, Version,
 };
 use ringpost_cluster::ring::PartitionId;
+use ringpost_common::error::Outcome;
+use ringpost_common::id::StreamKey;
 use ringpost_messaging::subsystem::{Caller, Context, Response};
 use ringpost_protocol::link::{Remove, RemoveMessages, Removed, Request};
 

@@ -5,9 +5,9 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 
 use futures_util::task::AtomicWaker;
-use ringpost_base::error::Outcome;
-use ringpost_base::rpc::{Call, DecodeError, Rpc};
 use ringpost_base::util::lock::locked;
+use ringpost_common::error::Outcome;
+use ringpost_common::rpc::{Call, DecodeError, Rpc};
 use ringpost_messaging::limits::cpu::CpuCounter;
 use ringpost_messaging::subsystem::{Caller, Response};
 use ringpost_protocol::link::Reply;

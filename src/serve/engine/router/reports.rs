@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use ringpost_base::id::NodeId;
 use ringpost_base::util::lock::locked;
-use ringpost_cluster::map::Stamp;
 use ringpost_cluster::ring::Digest;
+use ringpost_map::Stamp;
 use ringpost_net::peer::Slowdown;
 use ringpost_protocol::link::{Routing, UnderReplicated};
 use ringpost_replication::Registered;

@@ -8,12 +8,13 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use ringpost_base::error::{ErrorCode, Outcome, Rejection};
-use ringpost_base::id::{NodeId, Quoted, StreamKey};
-use ringpost_base::metrics::counters::Counters;
-use ringpost_base::metrics::timings::Timings;
+use ringpost_base::id::{NodeId, Quoted};
 use ringpost_base::util::lock::locked;
 use ringpost_chat::Position;
+use ringpost_common::error::{ErrorCode, Outcome, Rejection};
+use ringpost_common::id::StreamKey;
+use ringpost_common::metrics::counters::Counters;
+use ringpost_common::metrics::timings::Timings;
 use ringpost_messaging::limits::cpu::CpuCounter;
 use ringpost_messaging::sending::receipts::transient_rejection;
 use ringpost_messaging::sending::{self, Receipts, SenderHandle, SentMessage};

@@ -19,12 +19,12 @@ use std::sync::{Arc, LazyLock, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
-use ringpost_base::error::{CloseCode, ErrorCode, Rejection};
-use ringpost_base::id::{RoomName, SessionId, StreamKey, UserId};
-use ringpost_base::metrics::counters::Counters;
 use ringpost_base::util::lock::locked;
 use ringpost_base::util::map::{Set, secret_hash};
 use ringpost_chat::{Position, Resume};
+use ringpost_common::error::{CloseCode, ErrorCode, Rejection};
+use ringpost_common::id::{RoomName, SessionId, StreamKey, UserId};
+use ringpost_common::metrics::counters::Counters;
 use ringpost_messaging::auth::access::{Access, Action, Callback, Lease, Leased, Subject};
 use ringpost_messaging::auth::login::{Principal, SessionClaims};
 use ringpost_messaging::delivery::PACED_BYTES;

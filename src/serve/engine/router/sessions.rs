@@ -9,10 +9,10 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-use ringpost_base::error::{CloseCode, ErrorCode, Rejection};
-use ringpost_base::id::{RoomName, SessionId, StreamKey};
 use ringpost_base::util::lock::locked;
 use ringpost_chat::percent_of;
+use ringpost_common::error::{CloseCode, ErrorCode, Rejection};
+use ringpost_common::id::{RoomName, SessionId, StreamKey};
 use ringpost_messaging::limits::anonymous::AnonymousSessions;
 use ringpost_messaging::limits::user_work::UserBudget;
 use ringpost_messaging::subsystem::{SessionHandle as _, SubscriptionCount, Subscriptions};
@@ -66,7 +66,7 @@ impl Sessions {
             next_id: AtomicU64::new(first_id),
             anonymous: Mutex::new(AnonymousSessions::new(
                 limits.sessions_per_user_max,
-                limits.connections_max,
+                node.connections.connections_max,
             )),
             redirects: Redirects::new(node.redirect, config.ticket_key.clone(), clock.clone()),
             guests: GuestQueue::new(node.rebalance_rate),

@@ -28,11 +28,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use ringpost_base::config::WebhookEvent;
-use ringpost_base::error::Outcome;
-use ringpost_base::id::{NodeId, RoomName, StreamKey, UserId};
-use ringpost_base::rpc::{Call, DecodeError, Rpc};
-use ringpost_base::util::span;
+use ringpost_base::id::NodeId;
 use ringpost_chat::features::activation::LoadTicket;
 use ringpost_chat::features::backup::recall::Recollection;
 use ringpost_chat::features::passive_list::{ListUserRooms, UserRooms};
@@ -42,8 +38,13 @@ use ringpost_chat::{
     Consumer, Coverage, Event, Eviction, Offset, Operation, Process, ReplicaMessage,
     SenderTombstone, State, Store,
 };
-use ringpost_cluster::map::EntryChange;
 use ringpost_cluster::ring::PartitionId;
+use ringpost_common::config::WebhookEvent;
+use ringpost_common::error::Outcome;
+use ringpost_common::id::{RoomName, StreamKey, UserId};
+use ringpost_common::rpc::{Call, DecodeError, Rpc};
+use ringpost_common::util::span;
+use ringpost_map::EntryChange;
 use ringpost_messaging::conversations::calls;
 use ringpost_messaging::conversations::missed::Lookup;
 use ringpost_messaging::conversations::owner::{self, Propagation};

@@ -8,9 +8,10 @@
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use ringpost_base::id::{NodeId, UserId};
+use ringpost_base::id::NodeId;
 use ringpost_base::util::lock::locked;
 use ringpost_base::util::map::Map;
+use ringpost_common::id::UserId;
 use ringpost_messaging::limits::overload::RETRY_AFTER;
 use ringpost_net::runtime::log_throttle::LogThrottle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};

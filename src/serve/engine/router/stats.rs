@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use ringpost_base::id::{NodeId, RoomName, SessionId, UserId};
-use ringpost_base::metrics::counters::Counters;
+use ringpost_base::id::NodeId;
 use ringpost_chat::{Budget, Consumer, StreamCounts, Usage};
+use ringpost_common::id::{RoomName, SessionId, UserId};
+use ringpost_common::metrics::counters::Counters;
 use ringpost_messaging::delivery::MemberListeners;
 use ringpost_protocol::api::sessions::{ListedRoom, NamePattern, NodeReport, RoomList};
 use ringpost_protocol::client::presence::{Clients, LIST_BYTES_MAX};

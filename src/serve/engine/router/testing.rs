@@ -10,12 +10,12 @@ use std::cell::Cell;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use ringpost_base::config::Config;
-use ringpost_base::id::UserId;
 use ringpost_base::util::lock::locked;
 use ringpost_chat::Resume;
-use ringpost_cluster::map::{PartitionMap, fixture};
 use ringpost_cluster::ring::view::View;
+use ringpost_common::config::Config;
+use ringpost_common::id::UserId;
+use ringpost_map::{PartitionMap, fixture};
 use ringpost_messaging::auth::login::Principal;
 use ringpost_messaging::subsystem::SessionHandle as _;
 use ringpost_messaging::subsystem::testing::{partition_config, view_of};

@@ -9,9 +9,9 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 
 use ringpost_base::id::NodeId;
-use ringpost_cluster::map::{Entry, MapState};
 use ringpost_cluster::ring::PartitionId;
 use ringpost_cluster::ring::view::{Member, MemberState, View};
+use ringpost_map::{Entry, MapState};
 use ringpost_messaging::subsystem::Links;
 use ringpost_protocol::link::Routing;
 use ringpost_replication::{Availability, OwnerTable, Owners, Placement};

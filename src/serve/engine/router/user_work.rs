@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use ringpost_base::config::Config;
-use ringpost_base::id::UserId;
 use ringpost_base::limits::rate::Rate;
+use ringpost_common::config::Config;
+use ringpost_common::id::UserId;
 use ringpost_messaging::limits::user_work::{self, AnonymousBudget, UserBudget};
 
 use crate::clock::NodeClock;

@@ -13,13 +13,14 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::{join_all, try_join_all};
 use ringpost_base::config::millis;
-use ringpost_base::error::{ErrorCode, Outcome, Rejection};
-use ringpost_base::id::{NodeId, RoomName, StreamKey, UserId};
-use ringpost_base::rpc::{Rpc, SafeInteger};
-use ringpost_base::util::trace::TraceContext;
+use ringpost_base::id::NodeId;
 use ringpost_chat::features::erasure::ConfirmRemovals;
 use ringpost_chat::features::member_check::{CheckMember, MemberCheck, MemberGrant};
 use ringpost_chat::{Key, MessageKey, SenderTombstone, Version};
+use ringpost_common::error::{ErrorCode, Outcome, Rejection};
+use ringpost_common::id::{RoomName, StreamKey, UserId};
+use ringpost_common::rpc::{Rpc, SafeInteger};
+use ringpost_common::util::trace::TraceContext;
 use ringpost_messaging::delivery::pages::{PageReader, ReadHistory};
 use ringpost_messaging::limits::overload;
 use ringpost_messaging::presence::Query;

@@ -6,9 +6,9 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ringpost_base::error::{ErrorCode, Rejection};
-use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_chat::{Data, Prefs, PrefsPatch};
+use ringpost_common::error::{ErrorCode, Rejection};
+use ringpost_common::id::{RoomName, StreamKey, UserId};
 use ringpost_messaging::conversations::calls::Requester;
 use ringpost_messaging::conversations::workflow::Workflow;
 use ringpost_messaging::conversations::{calls, lists};

@@ -10,7 +10,7 @@ use std::pin::pin;
 use std::task::Poll;
 use std::time::Duration;
 
-use ringpost_base::error::{ErrorCode, Rejection};
+use ringpost_common::error::{ErrorCode, Rejection};
 
 use super::backend::BackendService;
 

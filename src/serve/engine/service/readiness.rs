@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use ringpost_base::util::lock::locked;
 use ringpost_cluster::membership::seeds::FailedSeeds;
-use ringpost_cluster::ring::view::DiskState;
+use ringpost_map::advertised::DiskState;
 
 use super::liveness::Liveness;
 use crate::router::Router;

@@ -23,9 +23,9 @@ use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use ringpost_base::error::{ErrorCode, Rejection};
-use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_chat::{Permissions, SendCondition};
+use ringpost_common::error::{ErrorCode, Rejection};
+use ringpost_common::id::{RoomName, StreamKey, UserId};
 use ringpost_messaging::auth::access::{
     Access, AccessVerdict, Action, Basis, Callback, Change, Decision, Lease, Subject,
 };

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use ringpost_base::error::{ErrorCode, Rejection};
+use ringpost_common::error::{ErrorCode, Rejection};
 use ringpost_messaging::auth::access::{Callback, Subject};
 use ringpost_messaging::subsystem::SessionHandle as _;
 use ringpost_protocol::client::{Call, CallError, Reply, RequestId};

@@ -12,9 +12,9 @@ use std::collections::VecDeque;
 use std::fmt::Debug;
 use std::sync::{Arc, Mutex};
 
-use ringpost_base::error::{CloseCode, Outcome};
-use ringpost_base::id::{RoomName, UserId};
 use ringpost_base::util::lock::locked;
+use ringpost_common::error::{CloseCode, Outcome};
+use ringpost_common::id::{RoomName, UserId};
 use ringpost_messaging::auth::access::{Basis, Lease, Leased};
 use ringpost_messaging::subsystem::{SessionHandle as _, Subscriptions};
 use ringpost_protocol::api::sessions::{

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use ringpost_base::config::{Config, UserAuthConfig};
-use ringpost_base::error::Rejection;
 use ringpost_base::limits::rate::Rate;
+use ringpost_common::config::{Config, UserAuthConfig};
+use ringpost_common::error::Rejection;
 use ringpost_messaging::auth::access::{Callback, Lease, ModerationResponse};
 use ringpost_messaging::auth::login::{LoginResponse, SignedClaims, TokenError};
 use ringpost_protocol::client::{CallError, RequestLimits};

@@ -1,7 +1,7 @@
 //! The hooks through which an application's handler participates in a session.
 
-use ringpost_base::error::Rejection;
-use ringpost_base::id::RoomName;
+use ringpost_common::error::Rejection;
+use ringpost_common::id::RoomName;
 use ringpost_protocol::client::{Recipient, SendRequest};
 
 /// An application's handler, bound to one session. Calls never overlap.

@@ -10,11 +10,11 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use ringpost_base::error::Outcome;
-use ringpost_base::id::{RoomName, UserId};
 use ringpost_base::util::map::secret_hash;
 use ringpost_chat::features::member_check::{CheckMember, MemberCheck};
 use ringpost_chat::{Permissions, Version};
+use ringpost_common::error::Outcome;
+use ringpost_common::id::{RoomName, UserId};
 use tokio::time::{sleep, timeout};
 
 use crate::router::{Router, TICK};

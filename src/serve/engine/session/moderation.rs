@@ -3,7 +3,7 @@
 //!
 //! A client is not read during the callback, which keeps its messages in order.
 
-use ringpost_base::error::{ErrorCode, Rejection};
+use ringpost_common::error::{ErrorCode, Rejection};
 use ringpost_messaging::auth::access::{Callback, ModerationResponse, Subject};
 use ringpost_protocol::client::{SendKind, SendRequest};
 

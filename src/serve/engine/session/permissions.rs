@@ -18,9 +18,9 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
-use ringpost_base::error::{ErrorCode, Rejection};
-use ringpost_base::id::{RoomName, SessionId, StreamKey, UserId};
 use ringpost_base::util::lock::locked;
+use ringpost_common::error::{ErrorCode, Rejection};
+use ringpost_common::id::{RoomName, SessionId, StreamKey, UserId};
 use ringpost_messaging::auth::access::{
     AccessVerdict, Basis, Callback, Change, Lease, Leased, Subject,
 };
@@ -444,7 +444,7 @@ mod tests {
     use std::pin::pin;
 
     use futures_util::FutureExt as _;
-    use ringpost_base::id::UserId;
+    use ringpost_common::id::UserId;
 
     use super::*;
     use crate::router::testing::{session, with_silent_peer};

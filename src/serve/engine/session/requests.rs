@@ -22,10 +22,10 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use ringpost_base::error::{ErrorCode, Rejection};
-use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_base::util::hidden::Hidden;
 use ringpost_chat::{Position, SendCondition};
+use ringpost_common::error::{ErrorCode, Rejection};
+use ringpost_common::id::{RoomName, StreamKey, UserId};
 use ringpost_messaging::auth::access::{Access, Action, Basis, Callback, Lease, Leased, Subject};
 use ringpost_messaging::conversations::requests as conversations;
 use ringpost_messaging::conversations::workflow::Workflow;

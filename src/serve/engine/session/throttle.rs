@@ -10,8 +10,8 @@
 
 use std::time::Duration;
 
-use ringpost_base::error::{CloseCode, ErrorCode, Rejection};
 use ringpost_base::limits::rate::PAUSE_MAX;
+use ringpost_common::error::{CloseCode, ErrorCode, Rejection};
 use ringpost_messaging::limits::user_work::PAUSE_MIN;
 use ringpost_messaging::limits::work;
 use ringpost_messaging::subsystem::SessionHandle as _;

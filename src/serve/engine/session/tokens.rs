@@ -1,10 +1,10 @@
 //! Handles the tokens that a client sends mid-session, either to renew the session or to access one
 //! room.
 
-use ringpost_base::error::{ErrorCode, Rejection};
-use ringpost_base::id::RoomName;
 use ringpost_base::util::hidden::Hidden;
 use ringpost_base::util::map::Map;
+use ringpost_common::error::{ErrorCode, Rejection};
+use ringpost_common::id::RoomName;
 use ringpost_messaging::auth::access::{Basis, Change, Lease, Leased};
 use ringpost_messaging::auth::login::{
     Claims, ConnectionToken, SessionClaims, SignedClaims, SubscriptionOptions, SubscriptionToken,

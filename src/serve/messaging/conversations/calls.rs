@@ -4,8 +4,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use ringpost_base::error::{ErrorCode, Outcome, Rejection};
-use ringpost_base::id::{RoomName, UserId};
 use ringpost_chat::Offset;
 use ringpost_chat::features::erasure::{EraseRoom, EraseUser};
 use ringpost_chat::features::members::{ListMembers, MemberPage, MembersQuery, UpdateMembers};
@@ -16,6 +14,8 @@ use ringpost_chat::features::room_index::Unindex;
 use ringpost_chat::features::room_index::{Release, Reserve};
 use ringpost_chat::features::summary::{Summarize, Summary};
 use ringpost_chat::{Command, Data, Grant, MessageKey, Position, Prefs, Sequence, Version};
+use ringpost_common::error::{ErrorCode, Outcome, Rejection};
+use ringpost_common::id::{RoomName, UserId};
 use ringpost_protocol::client::conversation::MemberUpdate;
 
 use super::workflow::{Round, Workflow};

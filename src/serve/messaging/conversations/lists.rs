@@ -13,12 +13,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use ringpost_base::error::Outcome;
-use ringpost_base::id::{RoomName, UserId};
 use ringpost_chat::features::members::LIST_BYTES;
 use ringpost_chat::features::passive_list::{ListUserRooms, UserRooms};
 use ringpost_chat::features::summary::{Summarize, Summary};
 use ringpost_chat::{ListKey, ListSelection};
+use ringpost_common::error::Outcome;
+use ringpost_common::id::{RoomName, UserId};
 use ringpost_protocol::client::StoredMessage;
 use ringpost_protocol::client::conversation::{
     Conversation, Conversations, ENTRIES_MAX, RoomCursor, RoomSelection, RoomsQuery,
@@ -423,8 +423,8 @@ fn conversation(room: RoomName, summary: Summary) -> Conversation {
 
 #[cfg(test)]
 mod tests {
-    use ringpost_base::error::Outcome;
     use ringpost_chat::{Data, Permissions, Position, Prefs, Version};
+    use ringpost_common::error::Outcome;
     use ringpost_protocol::client::conversation::Recency;
 
     use super::*;

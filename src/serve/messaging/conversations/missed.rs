@@ -12,11 +12,11 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use ringpost_base::id::{RoomName, SessionId};
 use ringpost_base::util::lock::locked;
 use ringpost_chat::features::activation::ActivateRoom;
 use ringpost_chat::features::passive_list::ListUserRooms;
 use ringpost_chat::features::summary::Summary;
+use ringpost_common::id::{RoomName, SessionId};
 
 use super::calls::{SHORT_TIMEOUT, deadline_within};
 use super::passive::first_page;
@@ -182,11 +182,11 @@ impl<S> Drop for Worker<S> {
 
 #[cfg(test)]
 mod tests {
-    use ringpost_base::error::{CloseCode, ErrorCode, Outcome};
-    use ringpost_base::id::UserId;
-    use ringpost_base::rpc::Payload;
     use ringpost_chat::features::passive_list::UserRooms;
     use ringpost_chat::{Data, Permissions, Position, Prefs, Version};
+    use ringpost_common::error::{CloseCode, ErrorCode, Outcome};
+    use ringpost_common::id::UserId;
+    use ringpost_common::rpc::Payload;
     use ringpost_protocol::link::commands::CommandResult;
 
     use super::*;

@@ -64,14 +64,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use ringpost_base::config::millis;
-use ringpost_base::error::Outcome;
-use ringpost_base::id::{NodeId, StreamKey};
-use ringpost_base::rpc::{Call, Payload, Rpc as _};
+use ringpost_base::id::NodeId;
 use ringpost_base::util::map::Set;
 use ringpost_chat::features::read_positions::MarkRead;
 use ringpost_chat::features::room_index;
 use ringpost_chat::{IndexChange, Mode, Store};
 use ringpost_cluster::ring::PartitionId;
+use ringpost_common::error::Outcome;
+use ringpost_common::id::StreamKey;
+use ringpost_common::rpc::{Call, Payload, Rpc as _};
 use ringpost_protocol::link::commands::{BATCH_COMMANDS_MAX, CommandResult, RunCommands};
 use ringpost_protocol::link::{DELAY_MAX, ReadClock, Reindex, ReplyBody, Request};
 

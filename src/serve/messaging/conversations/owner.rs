@@ -6,9 +6,6 @@
 
 use std::time::Duration;
 
-use ringpost_base::error::Outcome;
-use ringpost_base::id::{RoomName, StreamKey};
-use ringpost_base::rpc::{Call, Payload};
 use ringpost_chat::features::activation::LoadTicket;
 use ringpost_chat::features::members::{ENTRIES_MAX, Expel};
 use ringpost_chat::features::room_index;
@@ -19,6 +16,9 @@ use ringpost_chat::{
 };
 use ringpost_chat::{ArchivedRoom, ListQuery};
 use ringpost_cluster::ring::PartitionId;
+use ringpost_common::error::Outcome;
+use ringpost_common::id::{RoomName, StreamKey};
+use ringpost_common::rpc::{Call, Payload};
 use ringpost_protocol::link::{Announcement, ReplyBody};
 
 use super::calls::{SHORT_TIMEOUT, deadline_within};

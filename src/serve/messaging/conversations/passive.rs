@@ -7,11 +7,11 @@
 
 use std::collections::BTreeSet;
 
-use ringpost_base::id::{RoomName, UserId};
 use ringpost_chat::ListSelection;
 use ringpost_chat::features::activation::ActivateRoom;
 use ringpost_chat::features::passive_list::ListUserRooms;
 use ringpost_chat::features::summary::{Summarize, Summary};
+use ringpost_common::id::{RoomName, UserId};
 use ringpost_protocol::client::conversation::RoomCursor;
 
 use super::calls::{SHORT_TIMEOUT, deadline_within};

@@ -7,8 +7,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use ringpost_base::id::StreamKey;
 use ringpost_chat::features::read_positions::MarkRead;
+use ringpost_common::id::StreamKey;
 
 /// The length of a window. It ends on a tick, so a read waits for up to 250 ms.
 const WINDOW: Duration = Duration::from_millis(200);

@@ -12,8 +12,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use ringpost_base::id::{RoomName, UserId};
 use ringpost_cluster::ring::PartitionId;
+use ringpost_common::id::{RoomName, UserId};
 
 /// What a sweep looks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

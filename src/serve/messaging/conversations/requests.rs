@@ -4,10 +4,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use ringpost_base::error::{ErrorCode, Rejection};
-use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_chat::Position;
 use ringpost_chat::features::members::{MemberPage, MembersQuery};
+use ringpost_common::error::{ErrorCode, Rejection};
+use ringpost_common::id::{RoomName, StreamKey, UserId};
 use ringpost_protocol::client::conversation::{Conversations, RoomSelection};
 use ringpost_protocol::client::{Receipt, Reply, RequestId};
 

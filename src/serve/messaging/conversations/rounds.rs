@@ -8,9 +8,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use ringpost_base::error::Outcome;
-use ringpost_base::rpc::Call;
 use ringpost_chat::Mode;
+use ringpost_common::error::Outcome;
+use ringpost_common::rpc::Call;
 use ringpost_protocol::link::commands::CommandResult;
 
 use super::workflow::Commands;
@@ -199,9 +199,9 @@ impl<T> Rounds<T> {
 
 #[cfg(test)]
 mod tests {
-    use ringpost_base::id::UserId;
-    use ringpost_base::rpc::Payload;
     use ringpost_chat::features::erasure::EraseUser;
+    use ringpost_common::id::UserId;
+    use ringpost_common::rpc::Payload;
 
     use super::*;
 

@@ -1,14 +1,14 @@
 use std::sync::mpsc;
 
-use ringpost_base::error::{ErrorCode, Rejection};
-use ringpost_base::id::RoomName;
-use ringpost_base::rpc::{Rpc as _, SafeInteger};
 use ringpost_chat::features::erasure::EraseRoom;
 use ringpost_chat::features::members::MembersQuery;
 use ringpost_chat::features::members::UpdateMembers;
 use ringpost_chat::features::room_data::ReadRoomData;
 use ringpost_chat::features::room_index::Reserve;
 use ringpost_chat::{Command, Data, Version};
+use ringpost_common::error::{ErrorCode, Rejection};
+use ringpost_common::id::RoomName;
+use ringpost_common::rpc::{Rpc as _, SafeInteger};
 use ringpost_protocol::client::conversation::{MemberOptions, MemberUpdate};
 
 use super::calls::Done;

@@ -7,9 +7,9 @@
 use std::fmt;
 use std::time::Duration;
 
-use ringpost_base::error::Outcome;
-use ringpost_base::rpc::Call;
 use ringpost_chat::{Command, Mode};
+use ringpost_common::error::Outcome;
+use ringpost_common::rpc::Call;
 use ringpost_protocol::link::commands::CommandResult;
 
 use crate::subsystem::Context;

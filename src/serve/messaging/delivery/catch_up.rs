@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use ringpost_base::id::{RoomName, SessionId};
 use ringpost_base::util::map::Set;
+use ringpost_common::id::{RoomName, SessionId};
 use ringpost_protocol::client::room::PAGE_BYTES;
 
 use super::room::Purpose;

@@ -1,6 +1,6 @@
 //! Delivers entries from a room's queue to individual listeners.
 
-use ringpost_base::id::{RoomName, StreamKey, UserId};
+use ringpost_common::id::{RoomName, StreamKey, UserId};
 use ringpost_protocol::client::{Event, Outgoing, Shared, StoredMessages};
 use ringpost_protocol::link::Envelope;
 

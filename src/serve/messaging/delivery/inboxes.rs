@@ -11,9 +11,10 @@
 use std::sync::Arc;
 
 use ringpost_base::config::millis;
-use ringpost_base::error::{CloseCode, ErrorCode, Outcome};
-use ringpost_base::id::{Generation, NodeId, SessionId, StreamKey};
+use ringpost_base::id::{Generation, NodeId};
 use ringpost_chat::{Position, Resume};
+use ringpost_common::error::{CloseCode, ErrorCode, Outcome};
+use ringpost_common::id::{SessionId, StreamKey};
 use ringpost_protocol::client::presence::Clients;
 use ringpost_protocol::client::{
     Close, Event, Outgoing, Shared, StoredMessage, StoredMessages, Welcome,

@@ -5,8 +5,8 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use ringpost_base::error::{CloseCode, ErrorCode};
 use ringpost_chat::percent_of;
+use ringpost_common::error::{CloseCode, ErrorCode};
 
 use crate::subsystem::{Context, SessionHandle, Subscriptions};
 

@@ -28,11 +28,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ringpost_base::error::Outcome;
-use ringpost_base::id::{RoomName, StreamKey};
 use ringpost_base::limits::rate::PAUSE_MAX;
 use ringpost_chat::features::room_index::ListIndex;
 use ringpost_chat::{Permissions, Version};
+use ringpost_common::error::Outcome;
+use ringpost_common::id::{RoomName, StreamKey};
 use ringpost_protocol::client::Outgoing;
 use ringpost_protocol::link::{Announcement, Request};
 
@@ -453,7 +453,7 @@ fn not_before_with_skew(since_ms: u64) -> Version {
 /// Reserves CPU budget for entering rooms, and returns the delay until the session's turn. If that
 /// would exceed the handshake timeout, closes the session and returns `None`.
 fn book(ctx: &Context<'_>, session: &impl SessionHandle, cost: u32) -> Option<Duration> {
-    let timeout = ctx.settings.limits.handshake_timeout;
+    let timeout = ctx.settings.connections.handshake_timeout;
     let pause = session.book(cost, timeout.saturating_sub(CHECK_TIME).max(PAUSE_MAX));
     if pause.is_none() {
         MemberLimit::Work.close_session(ctx, session);

@@ -4,15 +4,15 @@
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use ringpost_base::error::{ErrorCode, Outcome, Rejection};
-use ringpost_base::id::{RoomName, StreamKey, UserId};
-use ringpost_base::rpc::Rpc;
 use ringpost_chat::features::member_check::{MemberCheck, MemberGrant};
 use ringpost_chat::features::{history, member_check};
 use ringpost_chat::{
     ArchivePage, Command, Conversation, Coverage, FollowUp, MessageName, Mode, PageQuery, Position,
     Resume, StreamHistory, Transaction, Version, View, Viewer,
 };
+use ringpost_common::error::{ErrorCode, Outcome, Rejection};
+use ringpost_common::id::{RoomName, StreamKey, UserId};
+use ringpost_common::rpc::Rpc;
 use ringpost_protocol::client::room::PAGE_BYTES;
 use ringpost_protocol::client::{Messages, PAGE_MESSAGES_MAX, Page, Reply};
 use serde::{Deserialize, Serialize};

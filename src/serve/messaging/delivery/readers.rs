@@ -19,11 +19,12 @@
 
 use std::time::Duration;
 
-use ringpost_base::error::Outcome;
-use ringpost_base::id::{Generation, NodeId, SessionId, StreamKey};
+use ringpost_base::id::{Generation, NodeId};
 use ringpost_base::util::map::{Map, Set};
 use ringpost_chat::{Position, Resume};
 use ringpost_cluster::ring::PartitionId;
+use ringpost_common::error::Outcome;
+use ringpost_common::id::{SessionId, StreamKey};
 use ringpost_protocol::client::room::Start;
 use ringpost_protocol::client::{Event, Outgoing};
 use ringpost_protocol::link::{Delivery, Registration, ReplyBody, Request};

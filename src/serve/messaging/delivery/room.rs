@@ -29,10 +29,10 @@ pub mod members;
 use std::collections::VecDeque;
 use std::hash::RandomState;
 
-use ringpost_base::id::{SessionId, UserId};
 use ringpost_base::util::map::{Map, Set};
 use ringpost_chat::features::member_check::MemberGrant;
 use ringpost_chat::{Message, Position, Resume, StreamHistory, Version};
+use ringpost_common::id::{SessionId, UserId};
 use ringpost_protocol::client::room::{PAGE_BYTES, Start};
 use ringpost_protocol::client::{Event, Shared, StoredMessages};
 use ringpost_protocol::link::Envelope;

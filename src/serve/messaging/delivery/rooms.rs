@@ -47,15 +47,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::delivery::pages::{HistoryReply, PageReader, ReadHistory};
-use ringpost_base::error::{ErrorCode, Outcome, Rejection};
-use ringpost_base::id::{Generation, NodeId, RoomName, SessionId, StreamKey, UserId};
-use ringpost_base::rpc::Call;
+use ringpost_base::id::{Generation, NodeId};
 use ringpost_base::util::map::{Map, Set};
 use ringpost_chat::features::member_check::{ChangedData, CheckMember, MemberCheck};
 use ringpost_chat::features::room_data;
 use ringpost_chat::{
     EpochId, MemberChange, MemberChangeKind, Offset, Permissions, Position, Resume, StreamHistory,
 };
+use ringpost_common::error::{ErrorCode, Outcome, Rejection};
+use ringpost_common::id::{RoomName, SessionId, StreamKey, UserId};
+use ringpost_common::rpc::Call;
 use ringpost_protocol::client::room::Start;
 use ringpost_protocol::client::{Event, Outgoing, Shared, StoredMessages, TransientMessages};
 use ringpost_protocol::link::{Contents, Delivery, Envelope, MemberDelta, PresenceState, Request};

@@ -20,14 +20,15 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use ringpost_base::error::Outcome;
-use ringpost_base::id::{NodeId, SessionId, StreamKey};
+use ringpost_base::id::NodeId;
 use ringpost_chat::features::history::next_messages;
 use ringpost_chat::features::room_data;
 use ringpost_chat::{
     Conversation, MemberChange, MemberChangeKind, OFFSET_END, Offset, Position, Resume, Resumed,
     Served,
 };
+use ringpost_common::error::Outcome;
+use ringpost_common::id::{SessionId, StreamKey};
 use ringpost_protocol::link::{Delivery, MemberDelta};
 
 /// Maximum size of a delivery, in bytes. Even with one extra large message, it fits in the smallest

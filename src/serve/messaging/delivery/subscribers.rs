@@ -29,13 +29,14 @@
 
 use std::time::Duration;
 
-use ringpost_base::config::AtSessionLimit;
-use ringpost_base::error::Outcome;
-use ringpost_base::id::{NodeId, SessionId, StreamKey, UserId};
+use ringpost_base::id::NodeId;
 use ringpost_base::util::map::{Map, Set};
 use ringpost_chat::features::history;
 use ringpost_chat::{Conversation, Position, Store};
 use ringpost_chat::{Offset, Residency};
+use ringpost_common::config::AtSessionLimit;
+use ringpost_common::error::Outcome;
+use ringpost_common::id::{SessionId, StreamKey, UserId};
 use ringpost_protocol::api::user::{InboxReport, UserReport, UserSession};
 use ringpost_protocol::link::{
     Announcement, DEFERRAL_MAX, Registration, ReplaceSession, ReplyBody, Request,

@@ -1,14 +1,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use ringpost_base::config::AtSessionLimit;
-use ringpost_base::error::{CloseCode, Outcome, Rejection};
-use ringpost_base::id::{Generation, NodeId, RoomName, SessionId, StreamKey, UserId};
+use ringpost_base::id::{Generation, NodeId};
 use ringpost_chat::features::member_check::{ChangedData, CheckMember, MemberCheck, MemberGrant};
 use ringpost_chat::features::room_index::{IndexPage, ListIndex};
 use ringpost_chat::{
     MemberChange, MemberChangeKind, Message, Permissions, Position, Resume, StreamHistory, Version,
 };
+use ringpost_common::config::AtSessionLimit;
+use ringpost_common::error::{CloseCode, Outcome, Rejection};
+use ringpost_common::id::{RoomName, SessionId, StreamKey, UserId};
 use ringpost_protocol::client::room::Start;
 use ringpost_protocol::link::{
     Announcement, Delivery, MemberDelta, Registration, ReplaceSession, ReplyBody, Request,

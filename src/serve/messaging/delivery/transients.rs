@@ -30,11 +30,12 @@
 
 use std::time::Duration;
 
-use ringpost_base::error::Outcome;
-use ringpost_base::id::{NodeId, StreamKey};
+use ringpost_base::id::NodeId;
 use ringpost_base::util::map::Map;
 use ringpost_chat::features::members;
 use ringpost_chat::{SendCondition, Store};
+use ringpost_common::error::Outcome;
+use ringpost_common::id::StreamKey;
 use ringpost_protocol::client::{Shared, TransientMessages};
 use ringpost_protocol::link::{Contents, Envelope, Request};
 

@@ -3,10 +3,11 @@
 
 use std::sync::Arc;
 
-use ringpost_base::config::WebhookEvent;
-use ringpost_base::id::{Generation, NodeId, SessionId, UserId};
+use ringpost_base::id::{Generation, NodeId};
 use ringpost_base::util::json::{self, AsText};
 use ringpost_chat::Message;
+use ringpost_common::config::WebhookEvent;
+use ringpost_common::id::{SessionId, UserId};
 use serde::Serialize;
 
 use super::queue::Queueable;

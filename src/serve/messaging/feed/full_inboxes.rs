@@ -1,8 +1,8 @@
 //! Produces `inbox_full` events for messages that were rejected by a full inbox.
 
-use ringpost_base::error::Outcome;
-use ringpost_base::id::{StreamKey, UserId};
 use ringpost_chat::Message;
+use ringpost_common::error::Outcome;
+use ringpost_common::id::{StreamKey, UserId};
 use ringpost_protocol::link::{Append, ReplyBody};
 
 use super::event::Payload;

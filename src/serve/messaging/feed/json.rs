@@ -4,13 +4,14 @@
 use std::sync::Arc;
 
 use ring::digest::{SHA256, digest};
-use ringpost_base::config::WebhookEvent;
-use ringpost_base::id::{NodeId, StreamKey};
+use ringpost_base::id::NodeId;
 use ringpost_base::util::json::{self, AsText, Verbatim};
 use ringpost_chat::{
     ChangeKind, EpochId, EventKind, FeedEvent, Mentions, MessageName, MessageRecord, MessageState,
     Millis, Permissions,
 };
+use ringpost_common::config::WebhookEvent;
+use ringpost_common::id::StreamKey;
 use serde::Serialize;
 
 /// Returns an event's ID as 32 hexadecimal digits. The ID does not depend on the node or on the
@@ -243,8 +244,8 @@ pub fn feed_body(node: &NodeId, events: &[Arc<FeedEvent>], dedupe_ms: Millis) ->
 
 #[cfg(test)]
 mod tests {
-    use ringpost_base::id::UserId;
     use ringpost_chat::{Message, Meta, Position, UnreadCount, Version};
+    use ringpost_common::id::UserId;
 
     use super::*;
 

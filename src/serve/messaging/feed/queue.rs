@@ -35,9 +35,9 @@ use std::hash::Hash;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use ringpost_base::id::UserId;
 use ringpost_base::util::backoff::Backoff;
 use ringpost_base::util::map::Map;
+use ringpost_common::id::UserId;
 
 /// Number of queues per node, which is also the maximum number of requests in flight.
 pub const QUEUES: usize = 16;

@@ -29,11 +29,11 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Instant;
 
-use ringpost_base::id::{StreamKey, UserId};
 use ringpost_base::util::map::Map;
 use ringpost_chat::Offset;
 use ringpost_chat::features::feed;
 use ringpost_chat::{Consumer, Context, EventKind, FeedEvent, Position, Store, Transaction};
+use ringpost_common::id::{StreamKey, UserId};
 
 use super::queue::{EventQueue, Health, Next, QueueConfig, Queueable, Response, Settled};
 use super::turns::RoundRobin;

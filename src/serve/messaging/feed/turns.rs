@@ -7,9 +7,9 @@
 use std::collections::{HashSet, VecDeque};
 use std::time::{Duration, Instant};
 
-use ringpost_base::id::StreamKey;
 use ringpost_base::util::map::Map;
 use ringpost_chat::FeedAccount;
+use ringpost_common::id::StreamKey;
 
 /// Interval at which the feed is scanned for new accounts, even while streams are still waiting.
 const SCAN_INTERVAL: Duration = Duration::from_millis(100);
@@ -65,8 +65,8 @@ impl RoundRobin {
 
 #[cfg(test)]
 mod tests {
-    use ringpost_base::id::UserId;
     use ringpost_chat::Message;
+    use ringpost_common::id::UserId;
 
     use super::*;
 

@@ -2,15 +2,15 @@
 //!
 //! An anonymous client gets a new user ID on every connection, so per-user limits would not
 //! constrain it. Instead, all clients from one address share an *account*, which forms the first
-//! part of their IDs and counts as a single user. See [`ringpost_base::id::account_of`]. Because an
+//! part of their IDs and counts as a single user. See [`ringpost_common::id::account_of`]. Because an
 //! attacker can control many addresses, all accounts combined are also limited to a fraction of the
 //! node's capacity.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::net::IpAddr;
 
-use ringpost_base::id::{SessionId, UserId, account_of};
 use ringpost_base::util::map::Map;
+use ringpost_common::id::{SessionId, UserId, account_of};
 
 /// Number of subscriptions per session that are exempt from the node-wide limit, so that a few
 /// greedy clients cannot lock everyone else out. The session limit bounds their total.

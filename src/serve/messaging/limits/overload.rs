@@ -20,8 +20,8 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_base::util::lock::locked;
+use ringpost_common::error::{ErrorCode, Rejection};
 
 /// How long a rejected client should wait before retrying. A full backlog drains in less time.
 pub const RETRY_AFTER: Duration = Duration::from_millis(500);

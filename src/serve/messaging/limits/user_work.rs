@@ -20,10 +20,10 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use ringpost_base::id::UserId;
 use ringpost_base::limits::rate::{Bucket, PAUSE_MAX, Rate};
 use ringpost_base::util::lock::locked;
 use ringpost_base::util::map::{Map, Set};
+use ringpost_common::id::UserId;
 
 use super::cpu::CpuCounter;
 use super::overload::RecentWork;

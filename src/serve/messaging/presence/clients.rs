@@ -18,9 +18,10 @@
 
 use std::hash::RandomState;
 
-use ringpost_base::error::Outcome;
-use ringpost_base::id::{NodeId, RoomName, SessionId, UserId};
+use ringpost_base::id::NodeId;
 use ringpost_base::util::map::{Map, Set};
+use ringpost_common::error::Outcome;
+use ringpost_common::id::{RoomName, SessionId, UserId};
 use ringpost_protocol::client::presence::{ClientEntry, Profile, ProfileFields};
 use ringpost_protocol::link::{ClientReport, MemberReport, PresenceState, ReportScope};
 

@@ -5,8 +5,9 @@
 
 use std::time::Duration;
 
-use ringpost_base::id::{NodeId, RoomName, SessionId};
+use ringpost_base::id::NodeId;
 use ringpost_base::util::map::Map;
+use ringpost_common::id::{RoomName, SessionId};
 
 /// A change is remembered for between one and two periods. This is an estimate, chosen to be much
 /// longer than a handoff.

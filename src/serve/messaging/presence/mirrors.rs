@@ -8,9 +8,9 @@
 
 use std::time::Duration;
 
-use ringpost_base::config::RoomConfig;
-use ringpost_base::id::{RoomName, UserId};
 use ringpost_base::util::map::Map;
+use ringpost_common::config::RoomConfig;
+use ringpost_common::id::{RoomName, UserId};
 use ringpost_protocol::client::room::RosterPage;
 
 use super::roster::LEAVE_AFTER;

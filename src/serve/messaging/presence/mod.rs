@@ -54,11 +54,12 @@ pub use self::clients::Confirmed;
 use self::clients::{LocalClients, Report, ReportId};
 use self::mirrors::Mirrors;
 pub use self::queries::{PendingQuery, Queries, Query};
-use ringpost_base::config::RoomConfig;
-use ringpost_base::error::Outcome;
-use ringpost_base::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
-use ringpost_base::rpc::SafeInteger;
+use ringpost_base::id::NodeId;
 use ringpost_base::util::map::Set;
+use ringpost_common::config::RoomConfig;
+use ringpost_common::error::Outcome;
+use ringpost_common::id::{RoomName, SessionId, StreamKey, UserId};
+use ringpost_common::rpc::SafeInteger;
 use ringpost_protocol::api::query::ROOM_USERS_MAX;
 use ringpost_protocol::client::presence::{
     ClientChanges, ClientEntry, Clients, JoinPresence, Profile, ProfileFields,

@@ -8,9 +8,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ringpost_base::error::{ErrorCode, Rejection};
-use ringpost_base::id::{NodeId, RoomName, StreamKey, UserId};
+use ringpost_base::id::NodeId;
 use ringpost_base::util::map::Set;
+use ringpost_common::error::{ErrorCode, Rejection};
+use ringpost_common::id::{RoomName, StreamKey, UserId};
 use ringpost_protocol::api::query::ROOM_USERS_MAX;
 use ringpost_protocol::api::user::GetUser;
 use ringpost_protocol::client::presence::{Clients, SESSION_LIST_BYTES};

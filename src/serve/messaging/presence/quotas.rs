@@ -7,8 +7,9 @@
 
 use std::time::Duration;
 
-use ringpost_base::id::{NodeId, RoomName};
+use ringpost_base::id::NodeId;
 use ringpost_base::util::map::{Map, Set};
+use ringpost_common::id::RoomName;
 
 /// Maximum of changes times client watchers per room and tick. Queueing this many events takes a
 /// few milliseconds.

@@ -24,9 +24,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 use std::time::Duration;
 
-use ringpost_base::config::RoomConfig;
-use ringpost_base::id::{Generation, NodeId, RoomName, SessionId, UserId};
+use ringpost_base::id::{Generation, NodeId};
 use ringpost_base::util::map::{Map, Set};
+use ringpost_common::config::RoomConfig;
+use ringpost_common::id::{RoomName, SessionId, UserId};
 use ringpost_protocol::client::presence::{ClientEntry, Clients, Profile};
 use ringpost_protocol::client::room::RosterPage;
 use ringpost_protocol::link::{MemberReport, PeerId, PresenceState, ReportScope};

@@ -15,8 +15,9 @@
 
 use std::time::Duration;
 
-use ringpost_base::id::{NodeId, SessionId, StreamKey};
+use ringpost_base::id::NodeId;
 use ringpost_base::util::map::{Map, Set};
+use ringpost_common::id::{SessionId, StreamKey};
 
 /// Delay before asking the owner to confirm that a user is offline. It is an estimate of a
 /// reconnect without backoff.
@@ -172,7 +173,7 @@ impl<H: Clone> Watches<H> {
 
 #[cfg(test)]
 mod tests {
-    use ringpost_base::id::{RoomName, UserId};
+    use ringpost_common::id::{RoomName, UserId};
 
     use super::*;
 

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use ringpost_base::id::{SessionId, StreamKey, UserId};
 use ringpost_chat::{Message, Meta, SendCondition};
+use ringpost_common::id::{SessionId, StreamKey, UserId};
 use ringpost_protocol::client::{Qos, SendRequest, Shared, TransientMessages};
 use ringpost_protocol::link::{Contents, Envelope};
 

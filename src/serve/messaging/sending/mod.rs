@@ -29,11 +29,11 @@ pub use self::batch::{BatchStart, Batches, TransientBatch};
 pub use self::held::{Held, HeldMessages};
 use self::send_queue::{AttemptId, Item, SendQueues};
 pub use self::send_queue::{SenderHandle, Source};
-use ringpost_base::error::Outcome;
-use ringpost_base::id::StreamKey;
-use ringpost_base::util::trace::TraceContext;
 use ringpost_chat::features::send;
 use ringpost_chat::{Message, Position, SendCondition, Store};
+use ringpost_common::error::Outcome;
+use ringpost_common::id::StreamKey;
+use ringpost_common::util::trace::TraceContext;
 use ringpost_protocol::client::Receipt;
 use ringpost_protocol::link::{Append, ReplyBody, Request};
 

@@ -1,8 +1,8 @@
 //! Translates send outcomes into receipts and error messages, and counts them in the metrics.
 
-use ringpost_base::error::{ErrorCode, MessageState, Outcome, Rejection};
-use ringpost_base::metrics::counters::Counters;
 use ringpost_chat::Message;
+use ringpost_common::error::{ErrorCode, MessageState, Outcome, Rejection};
+use ringpost_common::metrics::counters::Counters;
 use ringpost_protocol::client::Receipt;
 use ringpost_protocol::link::ReplyBody;
 

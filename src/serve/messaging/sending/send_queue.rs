@@ -22,11 +22,11 @@ use std::time::Duration;
 
 use self::gaps::{Gaps, Predecessors, is_part};
 pub use self::source::{SenderHandle, Source};
-use ringpost_base::error::Outcome;
-use ringpost_base::id::StreamKey;
 use ringpost_base::util::map::Map;
-use ringpost_base::util::trace::TraceContext;
 use ringpost_chat::{Message, Position, SendCondition};
+use ringpost_common::error::Outcome;
+use ringpost_common::id::StreamKey;
+use ringpost_common::util::trace::TraceContext;
 use ringpost_protocol::link::{Append, ReplyBody};
 
 /// Minimum retry delay. The actual delay is a quarter of the time since the queue's first

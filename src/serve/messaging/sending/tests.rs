@@ -1,7 +1,7 @@
 use std::time::Duration;
 
-use ringpost_base::error::ErrorCode;
-use ringpost_base::id::SessionId;
+use ringpost_common::error::ErrorCode;
+use ringpost_common::id::SessionId;
 
 use super::*;
 use crate::subsystem::testing::TestNode;

@@ -38,14 +38,15 @@ pub use self::session::{ProtocolNeeds, Queued, Recovery, SessionHandle};
 pub use self::subscriptions::{
     MemberStatus, SubscriptionCount, Subscriptions, WATCHED_MEMBERS_MAX,
 };
-use ringpost_base::config::Config;
-use ringpost_base::error::Outcome;
-use ringpost_base::id::{NodeId, StreamKey};
-use ringpost_base::metrics::timings::Timings;
-use ringpost_base::rpc::Rpc;
-use ringpost_base::util::span;
-use ringpost_base::util::trace::TraceContext;
+use ringpost_base::id::NodeId;
 use ringpost_cluster::ring::view::{Member, MemberState};
+use ringpost_common::config::Config;
+use ringpost_common::error::Outcome;
+use ringpost_common::id::StreamKey;
+use ringpost_common::metrics::timings::Timings;
+use ringpost_common::rpc::Rpc;
+use ringpost_common::util::span;
+use ringpost_common::util::trace::TraceContext;
 use ringpost_protocol::link::{ReplyBody, Request};
 
 use crate::auth::access::Access;

@@ -4,9 +4,9 @@ use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ringpost_base::error::{CloseCode, ErrorCode, Rejection};
-use ringpost_base::id::{RoomName, SessionId, StreamKey, UserId};
 use ringpost_chat::Position;
+use ringpost_common::error::{CloseCode, ErrorCode, Rejection};
+use ringpost_common::id::{RoomName, SessionId, StreamKey, UserId};
 use ringpost_protocol::client::presence::{ClientEntry, ProfileFields};
 use ringpost_protocol::client::{Close, Event, Outgoing, Reply, RequestId, Shared};
 use ringpost_protocol::link::Contents;

@@ -16,11 +16,11 @@ use std::hash::Hash;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use ringpost_base::error::Rejection;
-use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_base::util::map::{Map, Set};
 use ringpost_chat::features::member_check::MemberGrant;
 use ringpost_chat::{Position, Resume};
+use ringpost_common::error::Rejection;
+use ringpost_common::id::{RoomName, StreamKey, UserId};
 
 use crate::auth::access::{Basis, Lease, Leased};
 

@@ -7,18 +7,20 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use ringpost_base::config::{Config, MinCopies, Shares};
-use ringpost_base::id::{Generation, NodeId, RoomName, SessionId, StreamKey, UserId};
-use ringpost_base::metrics::counters::Counters;
-use ringpost_base::metrics::timings::Timings;
+use ringpost_base::id::{Generation, NodeId};
 use ringpost_base::util::lock::locked;
 use ringpost_chat::{
     Budget, FeedConfig, PartitionConfig, PartitionSet, Position, Process, SenderTombstones, Store,
     StreamLimits,
 };
-use ringpost_cluster::map::{MapState, fixture};
 use ringpost_cluster::ring::view::{Member, MemberState, Standing, View};
 use ringpost_cluster::ring::{Partitions, Seed};
+use ringpost_common::config::{Config, MinCopies, Shares};
+use ringpost_common::id::{RoomName, SessionId, StreamKey, UserId};
+use ringpost_common::metrics::counters::Counters;
+use ringpost_common::metrics::timings::Timings;
+use ringpost_map::advertised::Storage;
+use ringpost_map::{MapState, fixture};
 use ringpost_protocol::client::{Close, Event, Outgoing, Shared, json};
 use ringpost_protocol::link::Contents;
 use ringpost_protocol::websocket::frame;
@@ -50,14 +52,12 @@ pub fn view_of(me: &str, names: &[&str]) -> Arc<View> {
         url: format!("ws://{name}:2").into(),
         weight: 1,
         zone: None,
-        replicas: 2,
+        metadata: Storage::in_memory(2).into(),
         draining: false,
         leaving: false,
         restarts: false,
         unstable: None,
-        app: None,
         standing: Standing::FULL,
-        disk: None,
         state: MemberState::Alive,
     });
     let me = NodeId::new(me).unwrap();

@@ -13,7 +13,7 @@ pub mod user;
 
 use std::time::Duration;
 
-use ringpost_base::error::{ErrorCode, Rejection};
+use ringpost_common::error::{ErrorCode, Rejection};
 
 /// Maximum number of messages in one backend request.
 pub const BATCH_MESSAGES_MAX: usize = 1000;

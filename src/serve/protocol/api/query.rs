@@ -1,7 +1,8 @@
 //! Validates and parses the query strings of HTTP API requests.
 
 use percent_encoding::percent_decode_str;
-use ringpost_base::id::{Quoted, UserId};
+use ringpost_base::id::Quoted;
+use ringpost_common::id::UserId;
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer};
 use utoipa::IntoParams;

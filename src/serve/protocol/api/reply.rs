@@ -50,8 +50,8 @@ pub fn error(fault: &Fault) -> Bytes {
 
 #[cfg(test)]
 mod tests {
-    use ringpost_base::error::{ErrorCode, Rejection};
-    use ringpost_base::id::{RoomName, UserId};
+    use ringpost_common::error::{ErrorCode, Rejection};
+    use ringpost_common::id::{RoomName, UserId};
 
     use super::*;
     use crate::client::json::objects::Roster;

@@ -3,9 +3,9 @@
 
 use std::sync::Arc;
 
-use ringpost_base::error::close_code_is_valid;
-use ringpost_base::id::{RoomName, SessionId, StreamKey, UserId};
-use ringpost_base::rpc::{
+use ringpost_common::error::close_code_is_valid;
+use ringpost_common::id::{RoomName, SessionId, StreamKey, UserId};
+use ringpost_common::rpc::{
     Rpc, SafeInteger, bounded_list, checked, invalid, optional_safe_integer, safe_integer,
 };
 use serde::{Deserialize, Deserializer, Serialize, Serializer};

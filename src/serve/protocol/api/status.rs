@@ -31,7 +31,7 @@ pub fn set_retry_after(response: &mut Response, wait: Option<Duration>) {
 
 #[cfg(test)]
 mod tests {
-    use ringpost_base::error::ErrorCode;
+    use ringpost_common::error::ErrorCode;
 
     use super::*;
 

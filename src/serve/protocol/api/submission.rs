@@ -2,8 +2,8 @@
 //!
 //! A message addressed to several users is shorthand for a list with one message per user.
 
-use ringpost_base::error::{ErrorCode, Rejection};
-use ringpost_base::id::UserId;
+use ringpost_common::error::{ErrorCode, Rejection};
+use ringpost_common::id::UserId;
 use serde_json::value::RawValue;
 
 use super::{BATCH_MESSAGES_MAX, Fault, bad};
@@ -195,7 +195,7 @@ fn too_large(message_bytes_max: usize) -> Rejection {
 
 #[cfg(test)]
 mod tests {
-    use ringpost_base::id::StreamKey;
+    use ringpost_common::id::StreamKey;
 
     use super::*;
     use crate::client::Qos;

@@ -1,8 +1,9 @@
 //! Types for backend requests about a user: status reports, removals and idempotency keys.
 
-use ringpost_base::id::{NodeId, SessionId, StreamKey, UserId};
-use ringpost_base::rpc::{Rpc, bounded_list, safe_integer};
+use ringpost_base::id::NodeId;
 use ringpost_chat::{MessageKey, Position};
+use ringpost_common::id::{SessionId, StreamKey, UserId};
+use ringpost_common::rpc::{Rpc, bounded_list, safe_integer};
 use serde::{Deserialize, Serialize};
 
 use super::{Fault, bad};

@@ -5,10 +5,10 @@
 
 use std::sync::Arc;
 
-use ringpost_base::error::{ErrorCode, Rejection};
-use ringpost_base::rpc::{checked, invalid};
-use ringpost_base::util::json_text::string_end;
 use ringpost_chat::Meta;
+use ringpost_common::error::{ErrorCode, Rejection};
+use ringpost_common::rpc::{checked, invalid};
+use ringpost_common::util::json_text::string_end;
 use serde::Deserializer;
 use serde_json::value::RawValue;
 

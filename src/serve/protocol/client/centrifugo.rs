@@ -7,8 +7,8 @@ mod position;
 pub mod proto;
 mod tags;
 
-use ringpost_base::error::{ErrorCode, Rejection};
-use ringpost_base::id::StreamKey;
+use ringpost_common::error::{ErrorCode, Rejection};
+use ringpost_common::id::StreamKey;
 
 use super::request::{checked_room, checked_user};
 

@@ -4,8 +4,8 @@ use std::collections::VecDeque;
 use std::time::Instant;
 
 use bytes::Bytes;
-use ringpost_base::error::CloseCode;
 use ringpost_chat::Position;
+use ringpost_common::error::CloseCode;
 
 use super::message::RawMessage;
 use super::outgoing::{Close, Outgoing};

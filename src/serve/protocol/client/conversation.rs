@@ -6,13 +6,13 @@ use std::fmt;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use ringpost_base::error::{ErrorCode, Rejection};
-use ringpost_base::id::{RoomName, StreamKey, UserId};
 pub use ringpost_chat::features::members::{
     ENTRIES_MAX, LIST_BYTES, Member, MemberPage, MembersQuery,
 };
 pub use ringpost_chat::features::summary::Recency;
 use ringpost_chat::{Data, ListKey, MEMBER_DATA_BYTES_MAX, Permissions, Position, Prefs, Version};
+use ringpost_common::error::{ErrorCode, Rejection};
+use ringpost_common::id::{RoomName, StreamKey, UserId};
 use utoipa::ToSchema;
 
 use super::json::schemas;

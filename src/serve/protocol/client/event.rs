@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
-use ringpost_base::error::Rejection;
-use ringpost_base::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
+use ringpost_base::id::NodeId;
 use ringpost_chat::{Data, Position, Prefs};
+use ringpost_common::error::Rejection;
+use ringpost_common::id::{RoomName, SessionId, StreamKey, UserId};
 use serde::Serialize;
 
 use super::conversation::START_BYTES;
@@ -132,7 +133,7 @@ pub enum Event {
     /// A request without an ID failed.
     Error(Rejection),
     /// The session was removed from a room. If the code is
-    /// [`Unknown`](ringpost_base::error::ErrorCode::Unknown), the session is still subscribed but
+    /// [`Unknown`](ringpost_common::error::ErrorCode::Unknown), the session is still subscribed but
     /// may have missed messages.
     RoomError {
         room: RoomName,

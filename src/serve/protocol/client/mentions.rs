@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use ringpost_base::error::{ErrorCode, Rejection};
-use ringpost_base::id::UserId;
 use ringpost_chat::Mentions;
+use ringpost_common::error::{ErrorCode, Rejection};
+use ringpost_common::id::UserId;
 
 /// The users that a message or an edit mentions. Cloning is cheap.
 #[derive(Debug, Clone, PartialEq, Eq)]

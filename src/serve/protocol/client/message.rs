@@ -1,8 +1,8 @@
 //! Message types, independent of any encoding.
 
 use bytes::Bytes;
-use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_chat::{Meta, MetaFlags, Position};
+use ringpost_common::id::{RoomName, StreamKey, UserId};
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 

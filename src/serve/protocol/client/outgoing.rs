@@ -1,7 +1,7 @@
 //! The items that can be queued in a session's outbox.
 
 use bytes::Bytes;
-use ringpost_base::error::ErrorCode;
+use ringpost_common::error::ErrorCode;
 
 use super::event::Event;
 use super::message::{StoredMessages, TransientMessages};
@@ -73,7 +73,7 @@ impl From<Close> for Outgoing {
 /// The code and reason with which a session is closed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Close {
-    /// A [`CloseCode`](ringpost_base::error::CloseCode) or an application-defined code. `None` when
+    /// A [`CloseCode`](ringpost_common::error::CloseCode) or an application-defined code. `None` when
     /// replying to a Close frame that had no code.
     pub code: Option<u16>,
     /// A code chosen by a backend for protocols other than the native one, which send it unchanged.

@@ -1,7 +1,7 @@
 //! Pagination of a stream's stored messages.
 
-use ringpost_base::rpc::bounded_list;
 use ringpost_chat::{ArchivePage, MessageName, Position, StreamHistory};
+use ringpost_common::rpc::bounded_list;
 use serde::{Deserialize, Serialize};
 
 use super::message::StoredMessage;

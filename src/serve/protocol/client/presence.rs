@@ -7,9 +7,9 @@
 use std::ops::Deref;
 use std::sync::Arc;
 
-use ringpost_base::id::{SessionId, StreamKey, UserId};
-use ringpost_base::rpc::{bounded_list, checked, safe_integer};
 use ringpost_chat::Meta;
+use ringpost_common::id::{SessionId, StreamKey, UserId};
+use ringpost_common::rpc::{bounded_list, checked, safe_integer};
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::body::optional_info;

@@ -4,9 +4,9 @@
 
 use bytes::Bytes;
 use percent_encoding::{percent_decode_str, percent_encode_byte};
-use ringpost_base::id::UserId;
 use ringpost_base::util::hidden::Hidden;
 use ringpost_chat::{OFFSET_END, Resume, is_epoch};
+use ringpost_common::id::UserId;
 
 use super::redirect::RedirectMode;
 use crate::websocket::handshake::HandshakeError;

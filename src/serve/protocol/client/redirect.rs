@@ -5,8 +5,9 @@
 
 use hyper::HeaderMap;
 use hyper::header::ORIGIN;
-use ringpost_base::id::{NodeId, UserId};
+use ringpost_base::id::NodeId;
 use ringpost_base::util::json::to_vec;
+use ringpost_common::id::UserId;
 use serde::Serialize;
 
 /// How to respond to a client whose user is owned by another node.

@@ -4,8 +4,8 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ringpost_base::error::{ErrorCode, MessageState, Rejection};
-use ringpost_base::id::{RoomName, StreamKey, UserId};
+use ringpost_common::error::{ErrorCode, MessageState, Rejection};
+use ringpost_common::id::{RoomName, StreamKey, UserId};
 use smallvec::SmallVec;
 use smol_str::SmolStr;
 

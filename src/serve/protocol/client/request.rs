@@ -3,14 +3,14 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use ringpost_base::error::{ErrorCode, Rejection};
-use ringpost_base::id::{RoomName, SessionId, StreamKey, UserId};
 use ringpost_base::util::hidden::Hidden;
-use ringpost_base::util::json_text::unescaped;
 use ringpost_chat::{
     Addition, ChangeKind, MessageChange, MessageName, MessageState, Meta, OFFSET_END, OpenTimeout,
     Position, REACTION_NAME_BYTES_MAX, Resume, SendCondition, can_grow, is_epoch, is_reaction_name,
 };
+use ringpost_common::error::{ErrorCode, Rejection};
+use ringpost_common::id::{RoomName, SessionId, StreamKey, UserId};
+use ringpost_common::util::json_text::unescaped;
 
 use super::conversation::{MembersQuery, RoomSelection};
 use super::mentions::MentionList;

@@ -1,8 +1,8 @@
 //! Room types shared by replies and events: server-side subscriptions, start positions and rosters.
 
-use ringpost_base::id::{RoomName, UserId};
-use ringpost_base::rpc::{bounded_list, optional_safe_integer, safe_integer};
 use ringpost_chat::{Position, Resume};
+use ringpost_common::id::{RoomName, UserId};
+use ringpost_common::rpc::{bounded_list, optional_safe_integer, safe_integer};
 use serde::{Deserialize, Serialize};
 
 use super::body::optional_json;

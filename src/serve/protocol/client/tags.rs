@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use ringpost_base::error::{ErrorCode, Rejection};
+use ringpost_common::error::{ErrorCode, Rejection};
 
 /// Maximum size of a message's tags as a JSON object, in bytes. The value is a judgment call: tags
 /// only label a message, and its data belongs in the body.

@@ -1,9 +1,10 @@
 //! Activity records, each of which describes one event in the life of a message or session. See
 //! `docs/reference/http-api.md` for their JSON format.
 
-use ringpost_base::error::ErrorCode;
-use ringpost_base::id::{NodeId, SessionId, StreamKey, UserId};
+use ringpost_base::id::NodeId;
 use ringpost_chat::Position;
+use ringpost_common::error::ErrorCode;
+use ringpost_common::id::{SessionId, StreamKey, UserId};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -210,7 +211,7 @@ pub fn truncate(text: &str, bytes_max: usize) -> Box<str> {
 
 #[cfg(test)]
 mod tests {
-    use ringpost_base::id::RoomName;
+    use ringpost_common::id::RoomName;
 
     use super::*;
 

@@ -7,8 +7,8 @@
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
-use ringpost_base::error::ErrorCode;
-use ringpost_base::id::StreamKey;
+use ringpost_common::error::ErrorCode;
+use ringpost_common::id::StreamKey;
 
 use super::activity::{Activity, ActivityKind};
 
@@ -159,7 +159,8 @@ pub fn keep_latest(entries: &mut Vec<Activity>) {
 
 #[cfg(test)]
 mod tests {
-    use ringpost_base::id::{NodeId, UserId};
+    use ringpost_base::id::NodeId;
+    use ringpost_common::id::UserId;
 
     use super::*;
     use crate::inspect::activity::Observation;

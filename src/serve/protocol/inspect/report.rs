@@ -6,8 +6,8 @@
 use std::cmp::Reverse;
 use std::net::SocketAddr;
 
-use ringpost_base::id::{RoomName, StreamKey};
-use ringpost_base::rpc::{Rpc, safe_integer};
+use ringpost_common::id::{RoomName, StreamKey};
+use ringpost_common::rpc::{Rpc, safe_integer};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 

@@ -11,7 +11,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use ringpost_base::id::{NodeId, StreamKey};
+use ringpost_base::id::NodeId;
+use ringpost_common::id::StreamKey;
 use serde::{Deserialize, Serialize};
 
 use super::activity::{Activity, ActivityKind, Observation};
@@ -187,7 +188,7 @@ impl TailCursor {
 
 #[cfg(test)]
 mod tests {
-    use ringpost_base::id::UserId;
+    use ringpost_common::id::UserId;
 
     use super::ActivityKind::{Accepted, Delivered, Gap};
     use super::*;

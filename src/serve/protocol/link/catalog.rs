@@ -1,7 +1,7 @@
 //! The list of RPCs, which lets tests and the fuzzer cover each of them.
 
-use ringpost_base::rpc::RpcType;
 use ringpost_chat::features::import::ImportRooms;
+use ringpost_common::rpc::RpcType;
 
 use super::MemoryPressure;
 use super::cluster::{GetOwners, GiveUpRooms, ReadClock, Routing, UnderReplicated};

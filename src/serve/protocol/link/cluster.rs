@@ -1,9 +1,9 @@
 //! RPCs through which nodes compare their clocks, routing and replication status.
 
-use ringpost_base::id::{RoomName, StreamKey};
-use ringpost_base::rpc::{Rpc, SafeInteger, safe_integer};
-use ringpost_cluster::map::Stamp;
 use ringpost_cluster::ring::Digest;
+use ringpost_common::id::{RoomName, StreamKey};
+use ringpost_common::rpc::{Rpc, SafeInteger, safe_integer};
+use ringpost_map::Stamp;
 use ringpost_replication::OwnerTable;
 use serde::{Deserialize, Serialize};
 

@@ -1,8 +1,8 @@
 //! The request that carries a batch of [commands](ringpost_chat::Command) to their owner.
 
-use ringpost_base::error::Outcome;
-use ringpost_base::id::StreamKey;
-use ringpost_base::rpc::{Call, Payload, Rpc, checked, safe_integer};
+use ringpost_common::error::Outcome;
+use ringpost_common::id::StreamKey;
+use ringpost_common::rpc::{Call, Payload, Rpc, checked, safe_integer};
 use serde::{Deserialize, Deserializer, Serialize};
 
 /// Maximum number of commands in a batch. The receiver starts all of them without yielding.

@@ -1,9 +1,9 @@
 //! Membership information that the owners of users and rooms send to the nodes hosting their
 //! members' sessions.
 
-use ringpost_base::id::{RoomName, StreamKey, UserId};
-use ringpost_base::rpc::Rpc;
 use ringpost_chat::{MemberChange, Permissions, Version};
+use ringpost_common::id::{RoomName, StreamKey, UserId};
+use ringpost_common::rpc::Rpc;
 use serde::{Deserialize, Serialize};
 
 /// The part of a delivery that applies only to rooms with members.

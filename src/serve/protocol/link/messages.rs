@@ -3,16 +3,16 @@
 
 use std::time::Duration;
 
-use ringpost_base::error::Outcome;
-use ringpost_base::id::{RoomName, SessionId, StreamKey, UserId};
-use ringpost_base::rpc::{Call, Payload, Rpc};
-use ringpost_base::util::trace::TraceContext;
 use ringpost_chat::{
     Cursor, Message, MessageKey, Offset, Part, Position, ReplicaMessage, RestorePart, Resume,
     SavedStream, SendCondition, SenderTombstone, Skipped,
 };
 use ringpost_cluster::ring::PartitionId;
 use ringpost_cluster::ring::view::View;
+use ringpost_common::error::Outcome;
+use ringpost_common::id::{RoomName, SessionId, StreamKey, UserId};
+use ringpost_common::rpc::{Call, Payload, Rpc};
+use ringpost_common::util::trace::TraceContext;
 
 use super::listeners::MemberDelta;
 use crate::client::presence::{ClientChanges, Profile};

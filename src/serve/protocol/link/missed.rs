@@ -137,7 +137,8 @@ impl ReplayBuffer {
 
 #[cfg(test)]
 mod tests {
-    use ringpost_base::id::{Generation, NodeId, SessionId, UserId};
+    use ringpost_base::id::{Generation, NodeId};
+    use ringpost_common::id::{SessionId, UserId};
 
     use super::*;
 

@@ -2,7 +2,7 @@
 //!
 //! This module also defines the requests and replies. Those on the hot path are variants of
 //! [`Request`], which [`crate::wire`] converts to protobuf. The others are typed RPCs (see
-//! [`ringpost_base::rpc`]), which [`catalog`] lists.
+//! [`ringpost_common::rpc`]), which [`catalog`] lists.
 //!
 //! A link never retries. Each subsystem retries its own requests, and [`missed`] buffers session
 //! commands for peers that are down.
@@ -47,8 +47,8 @@ pub use self::sessions::{RelayCommand, ReplaceSession};
 pub use self::storage::{
     Compact, Compaction, Evict, MemoryPressure, Reindex, Remove, RemoveMessages, Removed, TrimFeed,
 };
-use ringpost_base::error::Outcome;
 pub use ringpost_cluster::ring::view::PeerId;
+use ringpost_common::error::Outcome;
 
 #[derive(Debug)]
 struct Waiting<T> {
@@ -301,7 +301,7 @@ impl<T> Link<T> {
 mod tests {
     use std::time::Duration;
 
-    use ringpost_base::id::{StreamKey, UserId};
+    use ringpost_common::id::{StreamKey, UserId};
 
     use super::*;
 
@@ -331,7 +331,7 @@ mod tests {
     #[test]
     fn a_new_connection_drops_routing_reports_but_keeps_other_calls() {
         let routing = Routing {
-            owners: ringpost_cluster::map::Stamp::default(),
+            owners: ringpost_map::Stamp::default(),
             ring: ringpost_cluster::ring::Digest(7),
         };
         let mut link = Link::new(4, 1000);

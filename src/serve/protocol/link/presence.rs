@@ -1,7 +1,7 @@
 //! RPCs that query or subscribe to presence.
 
-use ringpost_base::id::{RoomName, StreamKey, UserId};
-use ringpost_base::rpc::{Rpc, SafeInteger, bounded_list};
+use ringpost_common::id::{RoomName, StreamKey, UserId};
+use ringpost_common::rpc::{Rpc, SafeInteger, bounded_list};
 use serde::{Deserialize, Serialize};
 
 use crate::client::presence::Clients;

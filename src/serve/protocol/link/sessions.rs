@@ -1,7 +1,7 @@
 //! RPCs addressed to a single session on the receiver.
 
-use ringpost_base::id::{SessionId, StreamKey, UserId};
-use ringpost_base::rpc::Rpc;
+use ringpost_common::id::{SessionId, StreamKey, UserId};
+use ringpost_common::rpc::Rpc;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// Closes a session because a newer session of the same user has replaced it.

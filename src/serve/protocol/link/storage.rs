@@ -1,10 +1,10 @@
 //! RPCs that remove stored data or repair it.
 
-use ringpost_base::error::Outcome;
-use ringpost_base::id::StreamKey;
-use ringpost_base::rpc::{Rpc, bounded_list, optional_safe_integer, safe_integer};
 use ringpost_chat::{Eviction, FeedTrim, Key, MessageKey, SenderTombstone, Version};
 use ringpost_cluster::ring::PartitionId;
+use ringpost_common::error::Outcome;
+use ringpost_common::id::StreamKey;
+use ringpost_common::rpc::{Rpc, bounded_list, optional_safe_integer, safe_integer};
 use serde::{Deserialize, Serialize};
 
 /// Removes stored messages on behalf of a backend.

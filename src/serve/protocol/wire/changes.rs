@@ -1,11 +1,11 @@
 //! Conversions for the message changes in `store.proto`, such as edits and appends.
 
 use bytes::Bytes;
-use ringpost_base::id::SessionId;
 use ringpost_chat::{
     ChangeKind, ChangeStep, Compacted, Ending, Entry, Message, MessageChange, MessageState,
     Revision,
 };
+use ringpost_common::id::SessionId;
 
 use super::field::{ensure, list, number, required, text};
 use super::proto::message_change::Kind;

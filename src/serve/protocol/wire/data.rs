@@ -1,7 +1,7 @@
 //! Conversions for the custom data, member preferences and reactions in `store.proto`.
 
-use ringpost_base::id::UserId;
 use ringpost_chat::{Alerts, Data, Prefs, Reaction, Reactions, Stamp, Version, is_reaction_name};
+use ringpost_common::id::UserId;
 
 use super::field::{ensure, list};
 use super::proto::reactions::Group;

@@ -5,10 +5,7 @@ mod commands;
 mod feed;
 pub mod map;
 
-use ringpost_base::error::Outcome;
-use ringpost_base::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
-use ringpost_base::rpc::{Payload, SafeInteger};
-use ringpost_base::util::trace::TraceContext;
+use ringpost_base::id::NodeId;
 use ringpost_chat::features::import::{ImportRooms, Imported, Portion};
 use ringpost_chat::features::room_data::RoomData;
 use ringpost_chat::{
@@ -21,8 +18,12 @@ use ringpost_chat::{
     SenderTombstone, Skipped, SnapshotMeta, Stamp, StreamHash, StreamHistory, StreamState,
     TableKey, Tally, Timeline, Value, Version, Versioned, table,
 };
-use ringpost_cluster::map::MapId;
 use ringpost_cluster::ring::{Digest, PartitionId};
+use ringpost_common::error::Outcome;
+use ringpost_common::id::{RoomName, SessionId, StreamKey, UserId};
+use ringpost_common::rpc::{Payload, SafeInteger};
+use ringpost_common::util::trace::TraceContext;
+use ringpost_map::MapId;
 use ringpost_replication::{
     FencingToken, Follow, IfBehind, OwnerTable, RecordLocation, ReplicaExtent, Report, ResumePoint,
     RetainedOperation, SnapshotChunk, TransferStart,
@@ -461,7 +462,7 @@ fn owner_table() -> OwnerTable {
         name: u64::MAX,
     };
     OwnerTable {
-        version: ringpost_cluster::map::Stamp { map, index: 300 },
+        version: ringpost_map::Stamp { map, index: 300 },
         processes: vec![Process {
             started_ms: 300,
             id: 7,

@@ -2,9 +2,10 @@
 
 use std::any::type_name;
 
-use ringpost_base::id::{NodeId, RoomName, UserId};
-use ringpost_base::rpc::LIST_MAX;
+use ringpost_base::id::NodeId;
 use ringpost_cluster::ring::{PartitionId, Partitions};
+use ringpost_common::id::{RoomName, UserId};
+use ringpost_common::rpc::LIST_MAX;
 pub use ringpost_net::wire::{ensure, number};
 
 use super::{Wire, WireError};

@@ -1,14 +1,14 @@
 //! Conversions for `link.proto`: requests, replies and the batches that carry them.
 
 use bytes::Bytes;
-use ringpost_base::error::{MessageState, Outcome};
-use ringpost_base::id::{RoomName, SessionId, StreamKey, UserId};
-use ringpost_base::rpc::{Call, Payload};
-use ringpost_base::util::trace::TraceContext;
 use ringpost_chat::{
     Message, Offset, RestorePart, Resume, SendCondition, SenderTombstone, validate_meta,
 };
 use ringpost_cluster::ring::PartitionId;
+use ringpost_common::error::{MessageState, Outcome};
+use ringpost_common::id::{RoomName, SessionId, StreamKey, UserId};
+use ringpost_common::rpc::{Call, Payload};
+use ringpost_common::util::trace::TraceContext;
 
 use super::field::{ensure, number, optional, required, text};
 use super::proto::request::{self, Kind};

@@ -18,6 +18,7 @@ mod data;
 pub mod examples;
 mod feed;
 pub mod field;
+mod identity;
 mod journal;
 mod link;
 mod listeners;
@@ -34,6 +35,11 @@ pub(crate) use ringpost_net::wire::BoundedCodec;
 pub use ringpost_net::wire::WireError;
 
 pub use self::link::{Batch, Replies, Requests};
+
+/// The version of the protocol between the nodes of `serve`. A node rejects peers with another one,
+/// so raising it would end rolling upgrades. CONTRIBUTING.md says how to extend the messages without
+/// that.
+pub const PROTOCOL_VERSION: u32 = 43;
 
 /// The generated messages and services of all packages.
 #[allow(clippy::all, clippy::pedantic, reason = "generated")]

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use ringpost_base::id::{SessionId, UserId};
+use ringpost_common::id::{SessionId, UserId};
 
 use super::field::{ensure, optional, required};
 use super::{Wire, WireError, proto};

@@ -1,7 +1,7 @@
 //! Conversions for `replication.proto`: the messages of the replication protocol.
 
-use ringpost_base::id::StreamKey;
 use ringpost_chat::{Chunk, History, Offset, Operation, ReplicaMessage};
+use ringpost_common::id::StreamKey;
 use ringpost_replication::{FencingToken, Follow, IfBehind, Report, SnapshotChunk, TransferStart};
 
 use super::field::{ensure, number, optional, required};

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use bytes::{Buf as _, Bytes};
-use ringpost_base::id::{RoomName, SessionId, StreamKey, UserId};
 use ringpost_chat::SyncState;
 use ringpost_chat::{
     AgePoint, Chunk, Count, Entry, Epoch, EpochId, ExpiryState, History, Mentions, Message,
     MessageFields, MessageKey, Meta, Offset, OpenTimeout, Operation, Position, Process, Recount,
     SnapshotMeta, StreamHash, StreamState, Timeline, Versioned,
 };
+use ringpost_common::id::{RoomName, SessionId, StreamKey, UserId};
 use ringpost_replication::{ReplicaExtent, ResumePoint, RetainedOperation};
 
 use super::archive::read_stubs;

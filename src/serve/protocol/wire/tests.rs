@@ -6,8 +6,6 @@ use std::fmt::Write as _;
 use bytes::Bytes;
 use proptest::prelude::*;
 use prost::Message as _;
-use ringpost_base::error::Outcome;
-use ringpost_base::id::{SessionId, StreamKey};
 use ringpost_chat::features::room_data::RoomData;
 use ringpost_chat::{
     Chunk, Count, Data, Entry, EpochId, JournalRecord, Key, Message, MessageKey, Meta, Operation,
@@ -15,6 +13,8 @@ use ringpost_chat::{
     Version, Versioned, table,
 };
 use ringpost_cluster::ring::{Digest, PartitionId, Partitions};
+use ringpost_common::error::Outcome;
+use ringpost_common::id::{SessionId, StreamKey};
 use ringpost_replication::{Follow, ReplicaExtent};
 
 use super::examples::map::{map_records, partition_map};
@@ -152,12 +152,12 @@ fn encoding_matches_the_golden_file() {
         ("journal", encoded(&changes())),
         (
             "partition map",
-            ringpost_base::rpc::encode(&partition_map()).into(),
+            ringpost_common::rpc::encode(&partition_map()).into(),
         ),
     ];
     let records = map_records()
         .into_iter()
-        .map(|record| ("map record", ringpost_base::rpc::encode(&record).into()));
+        .map(|record| ("map record", ringpost_common::rpc::encode(&record).into()));
     let lines = requests
         .chain(replies)
         .chain(others)

@@ -1,9 +1,10 @@
 use std::time::Duration;
 
 use ringpost_base::id::{Generation, NodeId};
-use ringpost_cluster::map::fixture;
 use ringpost_cluster::ring::Seed;
 use ringpost_cluster::ring::view::MemberState::{Alive, Down};
+use ringpost_map::advertised::Storage;
+use ringpost_map::fixture;
 
 use super::*;
 use crate::context::{Config, Context};
@@ -19,14 +20,12 @@ fn view(members: &[(&str, MemberState)]) -> View {
         url: Arc::from("ws://127.0.0.1:2"),
         weight: 1,
         zone: None,
-        replicas: 2,
+        metadata: Storage::in_memory(2).into(),
         draining: false,
         leaving: false,
         restarts: false,
         unstable: None,
-        app: None,
         standing: ringpost_cluster::ring::view::Standing::FULL,
-        disk: None,
         state: *state,
     });
     View::new(
@@ -72,8 +71,8 @@ fn zones_determine_the_replacement_for_an_unresponsive_node() {
 #[test]
 fn uses_the_highest_replica_count_among_live_nodes() {
     let mut view = view(&[("n1", Alive), ("n2", Alive), ("n3", Down)]);
-    view.members[1].replicas = 3;
-    view.members[2].replicas = 5;
+    view.members[1].metadata = Storage::in_memory(3).into();
+    view.members[2].metadata = Storage::in_memory(5).into();
     assert_eq!(placement(&view).replicas, 3);
 }
 

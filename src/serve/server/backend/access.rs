@@ -22,11 +22,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use reqwest::StatusCode;
-use ringpost_base::config::Config;
-use ringpost_base::error::{ErrorCode, Rejection};
-use ringpost_base::id::UserId;
-use ringpost_base::metrics::counters::Counters;
 use ringpost_base::util::lock::locked;
+use ringpost_common::config::Config;
+use ringpost_common::error::{ErrorCode, Rejection};
+use ringpost_common::id::UserId;
+use ringpost_common::metrics::counters::Counters;
 use ringpost_engine::session::AccessCache;
 use ringpost_engine::session::{Backend, CALLBACKS_PER_USER_MAX};
 use ringpost_messaging::auth::access::{

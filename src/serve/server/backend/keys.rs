@@ -18,12 +18,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::{OptionFuture, join, join_all};
 use reqwest::{Method, RequestBuilder, StatusCode, header};
+use ringpost_base::config::ConfigError;
 use ringpost_base::config::address::{is_local_url, without_query};
-use ringpost_base::config::{Config, ConfigError};
-use ringpost_base::metrics::counters::Counters;
-use ringpost_base::metrics::gauges::Gauges;
 use ringpost_base::tls::RootCertificates;
 use ringpost_base::util::json::to_vec;
+use ringpost_common::config::Config;
+use ringpost_common::metrics::counters::Counters;
+use ringpost_common::metrics::gauges::Gauges;
 use ringpost_engine::token_keys::{KeyStore, Provider};
 use ringpost_messaging::auth::login::KeySet;
 use ringpost_messaging::auth::login::provider::{

@@ -21,12 +21,13 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use reqwest::header;
-use ringpost_base::config::{Config, WebhookConfig, WebhookEvent};
-use ringpost_base::id::{NodeId, UserId};
-use ringpost_base::metrics::counters::Counters;
-use ringpost_base::metrics::gauges::Gauges;
+use ringpost_base::id::NodeId;
 use ringpost_base::util::lock::locked;
 use ringpost_chat::Consumer;
+use ringpost_common::config::{Config, WebhookConfig, WebhookEvent};
+use ringpost_common::id::UserId;
+use ringpost_common::metrics::counters::Counters;
+use ringpost_common::metrics::gauges::Gauges;
 use ringpost_engine::router::{EventSink, FeedReader, Router};
 use ringpost_messaging::feed::{
     Event, EventQueue, Health, Next, Payload, Pushed, QUEUES, QueueConfig, Response, Settled, body,

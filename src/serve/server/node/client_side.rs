@@ -37,8 +37,8 @@ impl ClientSide {
         let config = Arc::new(router.config.node.clone());
         let tokens = Trust::load(&config)?.tokens;
         let me = router.me().clone();
-        let counters = Arc::clone(router.counters());
-        let supervisor = Arc::new(Supervisor::new(me, counters, CancellationToken::new()));
+        let metrics = Arc::clone(&router.counters().shared);
+        let supervisor = Arc::new(Supervisor::new(me, metrics, CancellationToken::new()));
         let tasks = Tasks::supervised(&supervisor);
         let parts = Parts::from_router(router, None);
         let enforcing = leases::enforce(Arc::clone(&parts.permissions), None, tasks.clone());
@@ -64,7 +64,7 @@ impl ClientSide {
     /// Returns whether any task has panicked. This includes connection tasks, whose panics a real
     /// node would only count.
     pub fn has_panicked(&self) -> bool {
-        let connection_panics = self.server.router.counters().connection_panics.get();
+        let connection_panics = self.server.router.counters().shared.connection_panics.get();
         connection_panics > 0 || self.supervisor.failure().is_some()
     }
 }

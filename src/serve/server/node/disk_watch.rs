@@ -7,8 +7,8 @@
 use std::time::Duration;
 
 use ringpost_cluster::membership::Input;
-use ringpost_cluster::ring::view::DiskState;
 use ringpost_engine::router::Router;
+use ringpost_map::advertised::{DiskState, Storage};
 use ringpost_net::peer::Command;
 use tokio::sync::mpsc;
 
@@ -98,17 +98,19 @@ impl DiskWatch {
             }
             _ => {}
         }
-        let gossiped = router.topology().view.me().and_then(|me| me.disk);
-        if gossiped.is_some_and(|disk| disk.state != state) {
+        let gossiped = router.topology().view.me().map(Storage::of);
+        if let Some(mut storage) = gossiped
+            && storage.disk.replace(state).is_some_and(|old| old != state)
+        {
             // If the queue is full, the next tick retries.
-            let _ = commands.try_send(Command::Input(Input::Disk(state)));
+            let _ = commands.try_send(Command::Input(Input::Advertise(storage.into())));
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use ringpost_cluster::ring::view::DiskState::{Rejecting, Working};
+    use ringpost_map::advertised::DiskState::{Rejecting, Working};
 
     use super::*;
     use ringpost_engine::router::TICK;

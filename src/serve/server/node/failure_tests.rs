@@ -111,7 +111,7 @@ async fn panic_in_an_essential_task_or_its_helper_stops_the_node() {
 async fn connection_panic_stops_the_node_only_if_it_poisons_a_lock() {
     let node = start_node("n1", 1, None).await;
     // A panic that holds no lock is counted, and the node stays healthy.
-    let panics = || node.parts.router.counters().connection_panics.get();
+    let panics = || node.parts.router.counters().shared.connection_panics.get();
     node.tasks.spawn(async { panic!("on purpose") });
     wait_until("the panic is counted", || panics() == 1).await;
     assert_eq!(admin_status(&node, "/healthz"), 200);

@@ -2,16 +2,44 @@
 
 use std::sync::{Arc, MutexGuard};
 
-use ringpost_base::id::Generation;
-use ringpost_base::metrics::counters::Counters;
-use ringpost_cluster::map::identity::{ClusterIdentity, Contact, Rejection, Relation};
+use bytes::Bytes;
+use prost::Message as _;
+use ringpost_base::id::{Generation, NodeId};
+use ringpost_base::metrics::shared::SharedMetrics;
 use ringpost_cluster::membership::seeds::{FailedSeeds, SeedReply};
-use ringpost_cluster::ring::view::{MemberState, PeerId};
+use ringpost_cluster::ring::view::{Member, MemberState, PeerId};
+use ringpost_common::config::Config;
 use ringpost_engine::router::Router;
 use ringpost_engine::service::Readiness;
-use ringpost_net::peer::{Candidate, Host, PeerGate, Slowdown, metadata};
-use ringpost_net::wire::proto::Caller;
+use ringpost_map::advertised::{DiskState, Storage};
+use ringpost_map::identity::{ClusterIdentity, Contact, Rejection, Relation};
+use ringpost_net::listen::addresses::Ready;
+use ringpost_net::peer::{Candidate, Host, Mode, PeerGate, Slowdown, metadata};
+use ringpost_protocol::wire::proto::CallerData;
+use ringpost_protocol::wire::{PROTOCOL_VERSION, WireError};
 use tonic::Status;
+
+pub(super) fn mode(config: &Config) -> Mode {
+    Mode {
+        name: "serve",
+        protocol_version: PROTOCOL_VERSION,
+        partitions: config.ring_partitions(),
+    }
+}
+
+/// Returns this node's initial membership record.
+pub(super) fn local_member(config: &Config, ready: &Ready, generation: Generation) -> Member {
+    let storage = Storage {
+        replicas: config.replicas,
+        disk: config.data_dir.is_some().then_some(DiskState::Working),
+    };
+    Member {
+        weight: config.weight,
+        zone: config.zone.clone(),
+        metadata: storage.into(),
+        ..Member::new(config.id.clone(), generation, &ready.peer, &ready.url)
+    }
+}
 
 pub(super) struct NodeHost {
     pub router: Arc<Router>,
@@ -31,9 +59,14 @@ impl NodeHost {
     }
 
     /// Returns the reason to reject a peer because of its archive, if there is one.
-    fn archive_mismatch(&self, peer: &Candidate<'_>, is_member: bool) -> Option<String> {
+    fn archive_mismatch(
+        &self,
+        node: &NodeId,
+        theirs: Option<u64>,
+        is_member: bool,
+    ) -> Option<String> {
         let ours = self.archive_file?;
-        match peer.caller.archive_file {
+        match theirs {
             Some(theirs) if theirs != ours => Some(
                 "the two nodes have different archives, but a cluster needs one database: on one \
                  machine, give all nodes the same --sqlite-file; otherwise move to PostgreSQL with \
@@ -45,9 +78,8 @@ impl NodeHost {
             // archived. Current members are exempt, so that a rolling restart can turn the archive
             // on.
             None if !is_member && self.router.stats().has_passive_rooms() => Some(format!(
-                "node {} has no archive, but this cluster has passive conversations; start it \
-                 with --archive and the cluster's database",
-                peer.id.node
+                "node {node} has no archive, but this cluster has passive conversations; start it \
+                 with --archive and the cluster's database"
             )),
             _ => None,
         }
@@ -55,16 +87,12 @@ impl NodeHost {
 }
 
 impl Host for NodeHost {
-    fn is_proxy(&self) -> bool {
-        false
-    }
-
     fn generation(&self) -> Generation {
         self.router.generation()
     }
 
-    fn counters(&self) -> &Counters {
-        self.router.counters()
+    fn metrics(&self) -> &SharedMetrics {
+        &self.router.counters().shared
     }
 
     fn slowdown(&self) -> &Slowdown {
@@ -96,21 +124,25 @@ impl Host for NodeHost {
         }
     }
 
-    fn describe(&self, caller: &mut Caller) {
+    fn describe(&self) -> Bytes {
         let now = self.router.clock().since_start();
         let identity = self.router.cluster.peer_filter().identity(now).cloned();
-        caller.identity = identity.map(Into::into);
-        caller.archive_file = self.archive_file;
+        let data = CallerData {
+            identity: identity.map(Into::into),
+            archive_file: self.archive_file,
+        };
+        data.encode_to_vec().into()
     }
 
     fn admit(&self, gate: &PeerGate, peer: &Candidate<'_>) -> Result<(), Status> {
         let (node, address) = (&peer.id.node, peer.address);
-        let identity = peer.caller.identity.clone().map(ClusterIdentity::try_from);
-        let identity = identity
-            .transpose()
-            .map_err(|error| Status::invalid_argument(format!("invalid caller ID: {error}")))?;
+        let invalid =
+            |error: WireError| Status::invalid_argument(format!("invalid caller ID: {error}"));
+        let data = CallerData::decode(peer.data).map_err(|error| invalid(error.into()))?;
+        let identity = data.identity.map(ClusterIdentity::try_from);
+        let identity = identity.transpose().map_err(invalid)?;
         let is_member = self.is_member(peer.id);
-        if let Some(reason) = self.archive_mismatch(peer, is_member) {
+        if let Some(reason) = self.archive_mismatch(node, data.archive_file, is_member) {
             gate.reject(address, &reason);
             return Err(Status::failed_precondition(reason));
         }

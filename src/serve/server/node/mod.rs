@@ -18,6 +18,7 @@ mod error;
 mod host;
 mod parts;
 mod rebalance;
+mod view_log;
 mod watchdog;
 
 use std::panic::AssertUnwindSafe;
@@ -28,19 +29,20 @@ use futures_util::future::{FutureExt as _, OptionFuture};
 use ringpost_admin::BackupService;
 use ringpost_admin::Inspector;
 use ringpost_admin::{Admin, CallSlots, Impersonation, MapWriter};
-use ringpost_base::config::{Config, ConfigError};
+use ringpost_base::config::ConfigError;
 use ringpost_base::error::RunError;
 use ringpost_base::id::{Generation, NodeId};
 use ringpost_base::util::lock::locked;
 use ringpost_chat::Consumer;
-use ringpost_cluster::map::{MapState, Record};
 use ringpost_cluster::membership::Input;
 use ringpost_cluster::ring::view::View;
+use ringpost_common::config::Config;
 use ringpost_consensus as consensus;
 use ringpost_consensus::{Directory, MapHandle};
 use ringpost_engine::handler::{Handle, Handler};
 use ringpost_engine::router::{Router, TICK, Topology};
 use ringpost_links::{LinkServices, Peers, spawn_links};
+use ringpost_map::{MapState, Record};
 use ringpost_messaging::feed::QUEUES;
 use ringpost_net::credentials::{self, ApiKeys, Reloadable, ServerTls};
 use ringpost_net::listen::addresses::{BoundSocket, Ready};
@@ -63,7 +65,7 @@ use self::drain::Drain;
 use self::parts::{ENDPOINTS, Parts};
 use crate::backend::keys::KeyFetcher;
 use crate::backend::leases;
-use crate::trust::Trust;
+use crate::trust::{RULES, Trust};
 
 pub use self::client_side::ClientSide;
 pub use self::error::StartError;
@@ -100,7 +102,7 @@ const FINAL_EVENTS_TIMEOUT: Duration = Duration::from_secs(3);
 /// # Examples
 ///
 /// ```no_run
-/// # mod ringpost { pub use {ringpost_base::{config::Config, id}, ringpost_server::Node}; }
+/// # mod ringpost { pub use {ringpost_base::id, ringpost_common::config::Config, ringpost_server::Node}; }
 /// use ringpost::{Config, Node, id::NodeId};
 ///
 /// # async fn run() -> Result<(), Box<dyn std::error::Error>> {
@@ -231,6 +233,7 @@ impl Node {
         let peer_socket = BoundSocket::new("peer-listen", config.peer_listen)?;
         let admin_socket = BoundSocket::new("admin-listen", config.admin_listen)?;
         let ready = Ready::new(
+            config.id.clone(),
             &config,
             clients.address,
             peer_socket.address,
@@ -238,8 +241,8 @@ impl Node {
         );
 
         // Build the router and load the data directory, and only then start listening.
-        let me = peer::local_member(&config, &ready, generation);
-        let membership = peer::membership(&config, me);
+        let me = host::local_member(&config, &ready, generation);
+        let membership = peer::membership(&config, host::mode(&config), me);
         let (parts, journal_writer) = Parts::new(&config, &trust, membership.view())?;
         let clients = clients.listen(&sessions)?;
         let peer_listener = peer_socket.listen(&control.handle)?;
@@ -256,10 +259,10 @@ impl Node {
         let peers = Arc::new(peers);
         let driver = GossipDriver::new(membership, config.seeds.clone(), Arc::clone(&gate));
 
-        let counters = Arc::clone(router.counters());
+        let metrics = Arc::clone(&router.counters().shared);
         // Start the partition map, and assemble the node. From here on, dropping it stops its
         // tasks.
-        let supervisor = Arc::new(Supervisor::new(config.id.clone(), counters, halt));
+        let supervisor = Arc::new(Supervisor::new(config.id.clone(), metrics, halt));
         let tasks = Tasks::supervised(&supervisor);
         let map = start_map(
             &map_thread,
@@ -370,15 +373,16 @@ impl Node {
         if let Err(error) = credentials::check_certificates(&router.config.node) {
             tracing::warn!(node = %self.ready.id, %error, "a certificate will not be accepted");
         }
-        let counters = Arc::clone(router.counters());
-        let gauges = Arc::clone(&self.parts.gauges);
+        let metrics = Arc::clone(&router.counters().shared);
         let permissions = Arc::clone(&self.parts.permissions);
         let reloads = self.reloads.subscribe();
         tasks.spawn_essential("files", async move {
-            let on_new_rules = || permissions.rules_changed();
-            files
-                .follow(&counters, &gauges, reloads, on_new_rules)
-                .await;
+            let on_reload = async |setting| {
+                if setting == RULES {
+                    permissions.rules_changed().await;
+                }
+            };
+            files.follow(&metrics, reloads, on_reload).await;
         });
         let backend = self.parts.access_backend.clone();
         let enforcing =
@@ -480,6 +484,8 @@ impl Node {
             tasks: self.tasks.clone(),
         };
         peer::serve(listener, server);
+        let logging = view_log::run(driver.views.subscribe());
+        self.tasks.spawn_essential("view log", logging);
         let _guard = self.gossip.handle.enter();
         self.tasks.spawn_essential("gossip", driver.run());
         watchdog::spawn(

@@ -4,11 +4,11 @@
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, Once};
 
-use ringpost_base::config::Config;
 use ringpost_base::limits::admission::Admission;
-use ringpost_base::metrics::gauges::Gauges;
 use ringpost_centrifugo::Centrifugo;
 use ringpost_cluster::ring::view::View;
+use ringpost_common::config::Config;
+use ringpost_common::metrics::gauges::Gauges;
 use ringpost_frontend::endpoint::Endpoints;
 use ringpost_messaging::auth::login::TicketKey;
 use ringpost_messaging::limits::anonymous::AnonymousIds;
@@ -18,7 +18,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::error::StartError;
-use super::host::NodeHost;
+use super::host::{NodeHost, mode};
 use crate::backend::access::AccessBackend;
 use crate::backend::webhook::Webhooks;
 use crate::trust::Trust;
@@ -176,7 +176,7 @@ impl Parts {
             archive_file: store.map(ArchiveStore::file_id),
             has_one_seed: config.seeds.len() == 1,
         };
-        PeerGate::new(config, tls, Arc::new(host))
+        PeerGate::new(config.id.clone(), config, mode(config), tls, Arc::new(host))
     }
 
     /// Returns an application [`Handle`] that works until `tasks` is stopped.

@@ -9,8 +9,8 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use rand::seq::SliceRandom as _;
-use ringpost_base::error::CloseCode;
 use ringpost_base::id::{Generation, NodeId};
+use ringpost_common::error::CloseCode;
 use ringpost_engine::router::{Router, Session};
 use ringpost_engine::service::BackendService;
 use tokio::time::sleep;

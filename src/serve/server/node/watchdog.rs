@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use ringpost_base::id::NodeId;
-use ringpost_base::metrics::counters::Counters;
+use ringpost_common::metrics::counters::Counters;
 use ringpost_engine::service::Liveness;
 use ringpost_net::runtime::tasks::Tasks;
 use ringpost_net::runtime::thread_activity::ThreadActivity;

@@ -7,12 +7,12 @@
 
 use std::sync::Arc;
 
-use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_chat::{
     Chunk, Count, EpochId, Journal, Key, Message, Operation, Replica, TableKey, Value, Version,
     Versioned,
 };
 use ringpost_cluster::ring::PartitionId;
+use ringpost_common::id::{RoomName, StreamKey, UserId};
 use ringpost_replication::Replay;
 
 use super::node::{Node, TempDir, header};

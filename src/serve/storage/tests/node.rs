@@ -13,9 +13,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use ringpost_base::id::{StreamKey, UserId};
 use ringpost_chat::{Count, EpochId, Journal, JournalRecord, Message, Operation, Replica, Version};
 use ringpost_cluster::ring::PartitionId;
+use ringpost_common::id::{StreamKey, UserId};
 use ringpost_engine::router::Compactions;
 use ringpost_protocol::wire::proto::FileHeader;
 use ringpost_replication::Replay;

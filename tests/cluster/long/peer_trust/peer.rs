@@ -12,6 +12,7 @@ use prost::Message as _;
 use ringpost::id::{Generation, NodeId};
 use ringpost_cluster::membership::{Exchange, Identity, Record};
 use ringpost_cluster::ring::view::{Member, MemberState, Standing};
+use ringpost_map::advertised::Storage;
 use ringpost_net::wire::proto::peer_client::PeerClient;
 use ringpost_net::wire::{GossipCodec, PROTOCOL_VERSION, proto as gossip};
 use ringpost_protocol::wire::proto;
@@ -188,10 +189,9 @@ impl Caller {
             node: node.to_owned(),
             generation: 1,
             partitions: partitions().count().into(),
-            identity: None,
-            archive_file: None,
-            is_proxy: false,
-            key_sources: String::new(),
+            mode: "serve".to_owned(),
+            mode_version: ringpost_protocol::wire::PROTOCOL_VERSION,
+            data: bytes::Bytes::new(),
         })
     }
 
@@ -213,14 +213,12 @@ impl Caller {
             url: "ws://127.0.0.1:1".into(),
             weight: 1,
             zone: None,
-            replicas: 2,
+            metadata: Storage::in_memory(2).into(),
             draining: false,
             leaving: false,
             restarts: false,
             unstable: None,
-            app: None,
             standing: Standing::FULL,
-            disk: None,
             state: MemberState::Alive,
         }
     }

@@ -29,9 +29,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use ringpost_base::error::ErrorCode;
-use ringpost_base::metrics::gauges::Gauges;
 use ringpost_base::util::lock::locked;
+use ringpost_common::error::ErrorCode;
+use ringpost_common::metrics::gauges::Gauges;
 use ringpost_engine::router::Router;
 use ringpost_engine::service::{BackendService, Readiness};
 use ringpost_net::runtime::log_throttle::LogThrottle;

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use ringpost_base::error::ErrorCode;
+use ringpost_common::error::ErrorCode;
 use ringpost_protocol::api::submission::{Item, parse, split};
 use ringpost_protocol::api::{Fault, bad, body_bytes_max};
 use ringpost_protocol::client::{Qos, Receipt, Recipient};

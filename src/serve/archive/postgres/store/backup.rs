@@ -1,8 +1,8 @@
 //! The queries of backups, restores and imports.
 
-use ringpost_base::id::{StreamKey, UserId};
 use ringpost_chat::features::backup::recall::{RecallQuery, Recalled};
 use ringpost_chat::{Key, MessageKey, Version};
+use ringpost_common::id::{StreamKey, UserId};
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 

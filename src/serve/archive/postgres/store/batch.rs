@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_chat::{EventKind, FeedEvent, Key, Millis, Offset, Sequence, Version};
+use ringpost_common::id::{RoomName, StreamKey, UserId};
 use serde::Serialize;
 use serde_json::json;
 use tokio_postgres::types::{ToSql, Type};

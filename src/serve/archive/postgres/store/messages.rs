@@ -2,8 +2,8 @@
 
 use std::borrow::Cow;
 
-use ringpost_base::id::StreamKey;
 use ringpost_chat::{MessageKey, MessageName, MessageRecord, Number, Offset, PageQuery, Position};
+use ringpost_common::id::StreamKey;
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 

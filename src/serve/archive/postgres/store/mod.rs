@@ -17,7 +17,6 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_base::util::lock::locked;
 use ringpost_chat::features::archive_sync::Fence;
 use ringpost_chat::features::backup::recall::{RecallQuery, Recalled};
@@ -26,6 +25,7 @@ use ringpost_chat::{
     PageQuery, Position, Sequence, Version,
 };
 use ringpost_cluster::ring::PartitionId;
+use ringpost_common::id::{RoomName, StreamKey, UserId};
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 

@@ -1,11 +1,11 @@
 //! Reads conversations: whole rooms for their activation, a user's room list, and room names.
 
-use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_chat::{
     ArchivedList, ArchivedRoom, Key, ListKey, ListQuery, ListSelection, ListedRoom, Row, Version,
     Versioned,
 };
 use ringpost_cluster::ring::PartitionId;
+use ringpost_common::id::{RoomName, StreamKey, UserId};
 use tokio_postgres::types::Type;
 
 use super::messages::{self, COLUMNS, CONTENT, IS_KEPT, OFFSET};

@@ -8,8 +8,8 @@
 
 use std::sync::Arc;
 
-use ringpost_base::error::Outcome;
-use ringpost_base::id::StreamKey;
+use ringpost_common::error::Outcome;
+use ringpost_common::id::StreamKey;
 use ringpost_replication::{EpochId, Offset};
 
 use super::members;

@@ -5,8 +5,8 @@
 
 use std::collections::VecDeque;
 
-use ringpost_base::error::Outcome;
 use ringpost_cluster::ring::PartitionId;
+use ringpost_common::error::Outcome;
 use ringpost_replication::{Millis, Offset};
 
 use crate::context::Context;

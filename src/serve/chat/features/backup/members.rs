@@ -9,7 +9,7 @@
 
 use std::sync::Arc;
 
-use ringpost_base::id::StreamKey;
+use ringpost_common::id::StreamKey;
 use ringpost_replication::Offset;
 
 use crate::features::{tally, unread_counts};

@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use ringpost_base::id::{StreamKey, UserId};
+use ringpost_common::id::{StreamKey, UserId};
 use ringpost_replication::Offset;
 
 use super::saved::{SavedMessage, SavedRow, SavedStream};

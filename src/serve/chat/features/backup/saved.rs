@@ -2,8 +2,8 @@
 
 use std::ops::AddAssign;
 
-use ringpost_base::id::{StreamKey, UserId};
 use ringpost_cluster::ring::PartitionId;
+use ringpost_common::id::{StreamKey, UserId};
 use ringpost_replication::{Offset, Position};
 
 use crate::model::{Key, Message, Number, Reactions, SortKey, Version, Versioned, size_of_row};

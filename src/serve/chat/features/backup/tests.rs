@@ -1,6 +1,6 @@
 use std::sync::Arc;
 
-use ringpost_base::id::{RoomName, UserId};
+use ringpost_common::id::{RoomName, UserId};
 
 use super::*;
 use crate::features::history;

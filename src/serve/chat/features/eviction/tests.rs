@@ -1,8 +1,8 @@
 use std::sync::Arc;
 
 use proptest::prelude::*;
-use ringpost_base::error::Outcome;
-use ringpost_base::id::RoomName;
+use ringpost_common::error::Outcome;
+use ringpost_common::id::RoomName;
 
 use super::*;
 use crate::model::limits::{Author, ID_BYTES};

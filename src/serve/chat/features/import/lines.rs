@@ -4,8 +4,8 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use ringpost_base::error::MessageState;
-use ringpost_base::id::{RoomName, UserId};
+use ringpost_common::error::MessageState;
+use ringpost_common::id::{RoomName, UserId};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 

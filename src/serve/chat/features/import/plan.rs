@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use ringpost_base::id::{RoomName, StreamKey, UserId};
+use ringpost_common::id::{RoomName, StreamKey, UserId};
 use ringpost_replication::Position;
 
 use super::lines::{self, Item, Member, READ_ALL};

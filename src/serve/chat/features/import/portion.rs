@@ -1,8 +1,8 @@
 //! The request that carries lines to their rooms' owner.
 
-use ringpost_base::error::Outcome;
-use ringpost_base::id::{RoomName, StreamKey};
-use ringpost_base::rpc::{Rpc, bounded_list};
+use ringpost_common::error::Outcome;
+use ringpost_common::id::{RoomName, StreamKey};
+use ringpost_common::rpc::{Rpc, bounded_list};
 use serde::{Deserialize, Serialize};
 
 /// Consecutive lines of one room.

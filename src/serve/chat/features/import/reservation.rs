@@ -6,8 +6,8 @@
 
 use std::ops::RangeInclusive;
 
-use ringpost_base::error::Outcome;
-use ringpost_base::id::{RoomName, StreamKey, UserId};
+use ringpost_common::error::Outcome;
+use ringpost_common::id::{RoomName, StreamKey, UserId};
 use ringpost_replication::{EpochId, Offset};
 
 use crate::features::archived_rows;

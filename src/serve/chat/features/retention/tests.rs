@@ -1,6 +1,6 @@
 use std::sync::Arc;
 
-use ringpost_base::id::UserId;
+use ringpost_common::id::UserId;
 
 use super::*;
 use crate::{Count, EpochId, Key, Message, Version, Versioned, WhenFull};

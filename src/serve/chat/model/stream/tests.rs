@@ -1,4 +1,4 @@
-use ringpost_base::id::UserId;
+use ringpost_common::id::UserId;
 
 use super::*;
 use crate::model::limits::PERIODS;
@@ -150,7 +150,7 @@ fn removes_messages_by_sender() {
 
 fn entry_of(offset: Offset, id: &str, version: u64) -> Entry {
     let message = Message::new(
-        &ringpost_base::id::UserId::new("ann").unwrap(),
+        &ringpost_common::id::UserId::new("ann").unwrap(),
         id,
         "1",
         0,

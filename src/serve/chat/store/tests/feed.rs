@@ -6,7 +6,7 @@ mod large_rooms;
 mod loaded;
 
 use proptest::prelude::*;
-use ringpost_base::config::WebhookEvent;
+use ringpost_common::config::WebhookEvent;
 
 use super::*;
 use crate::ChangeKind::{Append, Delete, Edit};

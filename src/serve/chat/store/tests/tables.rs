@@ -2,7 +2,7 @@
 
 mod cluster;
 
-use ringpost_base::rpc::Rpc;
+use ringpost_common::rpc::Rpc;
 use serde::{Deserialize, Serialize};
 
 use self::cluster::Cluster;

@@ -1,7 +1,7 @@
 use std::sync::Arc;
 
-use ringpost_base::error::Outcome;
-use ringpost_base::id::{StreamKey, UserId};
+use ringpost_common::error::Outcome;
+use ringpost_common::id::{StreamKey, UserId};
 use ringpost_protocol::client;
 use ringpost_protocol::client::{Qos, Recipient, SendMeta, SendRequest};
 use ringpost_protocol::link::{Contents, Envelope};

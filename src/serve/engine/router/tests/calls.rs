@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use ringpost_base::error::Outcome;
-use ringpost_base::id::{StreamKey, UserId};
-use ringpost_base::rpc::{Call, Payload};
 use ringpost_chat::{Bookmark, Content, Cursor};
 use ringpost_cluster::ring::PartitionId;
+use ringpost_common::error::Outcome;
+use ringpost_common::id::{StreamKey, UserId};
+use ringpost_common::rpc::{Call, Payload};
 use ringpost_protocol::link::catalog::RPCS;
 use ringpost_protocol::link::{ReadClock, ReplyBody, Request};
 

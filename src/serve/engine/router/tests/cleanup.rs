@@ -3,8 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use ringpost_base::error::Outcome;
-use ringpost_base::id::{NodeId, RoomName, StreamKey, UserId};
+use ringpost_base::id::NodeId;
+use ringpost_common::error::Outcome;
+use ringpost_common::id::{RoomName, StreamKey, UserId};
 use ringpost_protocol::client::{Join, JoinRoom, Qos, Recipient, SendMeta, SendRequest};
 use ringpost_protocol::link::{Request, Watch};
 

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use futures_util::FutureExt as _;
-use ringpost_base::error::Outcome;
-use ringpost_base::id::{RoomName, StreamKey, UserId};
-use ringpost_base::rpc::SafeInteger;
+use ringpost_common::error::Outcome;
+use ringpost_common::id::{RoomName, StreamKey, UserId};
+use ringpost_common::rpc::SafeInteger;
 use ringpost_protocol::api::sessions::{CustomClose, Selection, SessionAction, SessionCommand};
 use ringpost_protocol::client::{Qos, Recipient, SendMeta, SendRequest};
 use ringpost_protocol::link::{ReplyBody, Request};

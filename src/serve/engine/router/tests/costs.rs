@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use ringpost_base::id::{RoomName, StreamKey, UserId};
-use ringpost_base::rpc::Call;
 use ringpost_chat::features::members::UpdateMembers;
 use ringpost_chat::{Grant, Position, Version};
+use ringpost_common::id::{RoomName, StreamKey, UserId};
+use ringpost_common::rpc::Call;
 use ringpost_messaging::conversations::requests::mark_read;
 use ringpost_protocol::client::{Qos, Recipient};
 use serde_json::Value;

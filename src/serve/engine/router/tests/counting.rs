@@ -6,12 +6,12 @@ use std::path::Path as File;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ringpost_base::error::Outcome;
-use ringpost_base::id::{StreamKey, UserId};
-use ringpost_base::metrics::counters::Counters;
 use ringpost_base::metrics::histogram::{BOUNDS, Histogram};
 use ringpost_cluster::ring::view::Member;
 use ringpost_cluster::ring::view::MemberState::{Alive, Down, Suspect};
+use ringpost_common::error::Outcome;
+use ringpost_common::id::{StreamKey, UserId};
+use ringpost_common::metrics::counters::Counters;
 use ringpost_protocol::client::{Qos, Recipient, SendMeta, SendRequest};
 use ringpost_protocol::client::{Shared, TransientMessages};
 use ringpost_protocol::link::Contents;

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use ringpost_base::id::{RoomName, StreamKey};
 use ringpost_chat::Position;
 use ringpost_chat::features::members::MembersQuery;
+use ringpost_common::id::{RoomName, StreamKey};
 use ringpost_messaging::conversations::workflow::Workflow;
 use ringpost_messaging::conversations::{calls, requests};
 use ringpost_messaging::presence::Query;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use ringpost_base::id::{RoomName, StreamKey, UserId};
+use ringpost_common::id::{RoomName, StreamKey, UserId};
 use ringpost_protocol::client::{Join, JoinRoom, Qos, Recipient, SendMeta, SendRequest};
 
 use super::{run_for, standalone_node};

@@ -3,8 +3,8 @@
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use ringpost_base::id::{RoomName, SessionId, StreamKey, UserId};
 use ringpost_chat::Resume;
+use ringpost_common::id::{RoomName, SessionId, StreamKey, UserId};
 use ringpost_messaging::auth::login::Principal;
 use ringpost_messaging::subsystem::SessionHandle as _;
 use ringpost_protocol::client::presence::ProfileFields;

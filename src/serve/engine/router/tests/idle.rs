@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use ringpost_base::id::StreamKey;
+use ringpost_common::id::StreamKey;
 use ringpost_protocol::client::{Qos, Recipient};
 
 use super::counting::message;

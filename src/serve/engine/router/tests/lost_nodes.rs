@@ -19,7 +19,7 @@ fn is_reported(change: impl FnOnce(&mut Member)) -> bool {
     change(&mut members[1]);
     router.apply_view(Arc::new(known.with_members(members)));
     // A node without a quorum reports nothing, so make this one the only voter.
-    let alone = ringpost_cluster::map::fixture::elected(&view(&["n1"]));
+    let alone = ringpost_map::fixture::elected(&view(&["n1"]));
     super::publish(alone, &[&router]);
     let dead = router
         .cluster

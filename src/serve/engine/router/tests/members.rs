@@ -9,15 +9,15 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use ringpost_base::config::Config;
-use ringpost_base::id::{RoomName, StreamKey, UserId};
-use ringpost_base::rpc::Call;
 use ringpost_chat::features::member_check::CheckMember;
 use ringpost_chat::features::members::UpdateMembers;
 use ringpost_chat::features::read_positions::MarkRead;
 use ringpost_chat::features::room_index::{self, WriteIndex};
 use ringpost_chat::{Command, Grant, Handler, IndexChange, Permissions, Position, Resume, Version};
 use ringpost_cluster::ring::view::MemberState;
+use ringpost_common::config::Config;
+use ringpost_common::id::{RoomName, StreamKey, UserId};
+use ringpost_common::rpc::Call;
 use ringpost_messaging::auth::access::{Access, Basis, Lease, Leased, Rules};
 use ringpost_messaging::auth::login::Principal;
 use ringpost_messaging::conversations::lists;

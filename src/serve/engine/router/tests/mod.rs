@@ -29,8 +29,9 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use ringpost_base::error::Outcome;
-use ringpost_base::id::{Generation, NodeId, UserId};
+use ringpost_base::id::{Generation, NodeId};
+use ringpost_common::error::Outcome;
+use ringpost_common::id::UserId;
 use ringpost_messaging::subsystem::testing::view_of;
 use ringpost_protocol::client::json;
 use ringpost_protocol::link::{PeerId, ReplyBody, Request};

@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use ringpost_base::id::{NodeId, UserId};
+use ringpost_base::id::NodeId;
+use ringpost_common::id::UserId;
 
 use crate::router::guests::GUEST_TIME;
 use crate::router::testing::{is_leaving, session, view, with_silent_peer};

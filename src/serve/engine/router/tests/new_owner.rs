@@ -4,10 +4,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use ringpost_base::error::Outcome;
-use ringpost_base::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
-use ringpost_base::rpc::SafeInteger;
+use ringpost_base::id::NodeId;
 use ringpost_chat::{EpochId, Position, Resume, StreamHistory};
+use ringpost_common::error::Outcome;
+use ringpost_common::id::{RoomName, SessionId, StreamKey, UserId};
+use ringpost_common::rpc::SafeInteger;
 use ringpost_messaging::delivery::pages::{HistoryReply, ReadHistory};
 use ringpost_messaging::presence::Query;
 use ringpost_protocol::api::sessions::SessionCommand;

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use ringpost_base::config::Config;
-use ringpost_base::error::Outcome;
-use ringpost_base::id::{RoomName, SessionId, StreamKey, UserId};
 use ringpost_chat::features::archive_sync::{self, Fence};
 use ringpost_chat::{FeedFilter, Message, Resume, SendCondition, Sequence};
+use ringpost_common::config::Config;
+use ringpost_common::error::Outcome;
+use ringpost_common::id::{RoomName, SessionId, StreamKey, UserId};
 use ringpost_messaging::subsystem::testing::partition_config;
 use ringpost_protocol::link::{Append, Registration, ReplyBody, Request};
 use tokio::sync::{mpsc, oneshot};

@@ -5,8 +5,8 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use ringpost_base::error::ErrorCode;
-use ringpost_base::id::{RoomName, StreamKey, UserId};
+use ringpost_common::error::ErrorCode;
+use ringpost_common::id::{RoomName, StreamKey, UserId};
 use ringpost_messaging::conversations::calls;
 use ringpost_messaging::subsystem::Caller;
 use ringpost_protocol::api::user::Removal;

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use ringpost_base::error::ErrorCode;
-use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_chat::{EpochId, Position, Resume};
+use ringpost_common::error::ErrorCode;
+use ringpost_common::id::{RoomName, StreamKey, UserId};
 use ringpost_messaging::auth::login::Principal;
 use ringpost_messaging::subsystem::SessionHandle as _;
 use ringpost_protocol::client::{

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use ringpost_base::error::Outcome;
-use ringpost_base::id::{StreamKey, UserId};
 use ringpost_chat::{SenderTombstone, Version};
+use ringpost_common::error::Outcome;
+use ringpost_common::id::{StreamKey, UserId};
 use ringpost_messaging::subsystem::{Caller, Response};
 use ringpost_net::runtime::clock::{Clock, SystemClock};
 use ringpost_protocol::api::user::Removal;

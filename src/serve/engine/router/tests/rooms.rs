@@ -8,9 +8,9 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::thread;
 use std::time::Duration;
 
-use ringpost_base::error::{ErrorCode, Rejection};
-use ringpost_base::id::{RoomName, SessionId, StreamKey};
 use ringpost_chat::Position;
+use ringpost_common::error::{ErrorCode, Rejection};
+use ringpost_common::id::{RoomName, SessionId, StreamKey};
 use ringpost_messaging::delivery::JoinTicket as _;
 use ringpost_messaging::subsystem::SessionHandle as _;
 use ringpost_protocol::client::JoinRoom;

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use ringpost_base::id::{RoomName, UserId};
 use ringpost_chat::Resume;
+use ringpost_common::id::{RoomName, UserId};
 use ringpost_messaging::subsystem::SessionHandle as _;
 use ringpost_protocol::client::Reply;
 use ringpost_protocol::client::json;

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use ringpost_base::error::Outcome;
-use ringpost_cluster::map::{MapState, PartitionMap, fixture};
+use ringpost_common::error::Outcome;
+use ringpost_map::{MapState, PartitionMap, fixture};
 use ringpost_messaging::presence::Query;
 use ringpost_protocol::client::{Qos, Recipient};
 use ringpost_protocol::link::{CheckOnline, GetOwners, ReplyBody, Request};

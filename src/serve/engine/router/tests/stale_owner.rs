@@ -4,9 +4,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_chat::features::members::MembersQuery;
-use ringpost_cluster::map::fixture;
+use ringpost_common::id::{RoomName, StreamKey, UserId};
+use ringpost_map::fixture;
 use ringpost_messaging::conversations::{calls, lists};
 use ringpost_messaging::subsystem::Caller;
 use ringpost_protocol::client::conversation::RoomsQuery;

@@ -6,11 +6,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
-use ringpost_base::config::Config;
-use ringpost_base::error::Outcome;
-use ringpost_base::id::{NodeId, StreamKey, UserId};
+use ringpost_base::id::NodeId;
 use ringpost_chat::SendCondition;
-use ringpost_cluster::map::fixture;
+use ringpost_common::config::Config;
+use ringpost_common::error::Outcome;
+use ringpost_common::id::{StreamKey, UserId};
+use ringpost_map::fixture;
 use ringpost_net::runtime::clock::Clock as _;
 use ringpost_protocol::client::{Qos, Recipient};
 use ringpost_protocol::link::{Append, Reply, ReplyBody, Request};

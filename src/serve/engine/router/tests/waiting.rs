@@ -4,10 +4,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use ringpost_base::error::{CloseCode, ErrorCode, Rejection};
-use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_chat::{Position, Resume, SendCondition};
-use ringpost_cluster::map::MapState;
+use ringpost_common::error::{CloseCode, ErrorCode, Rejection};
+use ringpost_common::id::{RoomName, StreamKey, UserId};
+use ringpost_map::MapState;
 use ringpost_messaging::auth::login::Principal;
 use ringpost_messaging::conversations::lists;
 use ringpost_messaging::subsystem::{Caller, SessionHandle as _};

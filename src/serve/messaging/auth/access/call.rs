@@ -2,7 +2,7 @@
 
 use std::ops::RangeInclusive;
 
-use ringpost_base::error::{ErrorCode, Rejection};
+use ringpost_common::error::{ErrorCode, Rejection};
 use ringpost_protocol::client::{CallError, check_body};
 use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;

@@ -1,4 +1,4 @@
-use ringpost_base::id::RoomName;
+use ringpost_common::id::RoomName;
 use serde_json::json;
 
 use super::*;

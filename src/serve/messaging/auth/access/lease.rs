@@ -18,7 +18,7 @@
 
 use std::time::{Duration, Instant};
 
-use ringpost_base::id::{RoomName, StreamKey};
+use ringpost_common::id::{RoomName, StreamKey};
 
 use super::Action;
 

@@ -44,13 +44,14 @@ pub use self::call::parse_call_response;
 pub use self::lease::{Basis, Change, Lease, Leased};
 pub use self::moderation::{Check, ModerationResponse, ModerationResponseError};
 
-use ringpost_base::config::{InboxConfig, NOTHING_PUBLIC, millis, parse_duration};
-use ringpost_base::error::{ErrorCode, Rejection};
-use ringpost_base::id::{RoomName, SessionId, StreamKey, UserId};
+use ringpost_base::config::{millis, parse_duration};
 use ringpost_base::util::json::Verbatim;
 use ringpost_base::util::map::Map;
 use ringpost_chat::Mentions;
 use ringpost_chat::{LimitRules, Millis, SendCondition, StreamLimits, WhenFull};
+use ringpost_common::config::{InboxConfig, NOTHING_PUBLIC};
+use ringpost_common::error::{ErrorCode, Rejection};
+use ringpost_common::id::{RoomName, SessionId, StreamKey, UserId};
 use ringpost_protocol::client::json::objects::{self, CheckedJson};
 use ringpost_protocol::client::{Qos, Recipient, SendKind, SendRequest};
 

@@ -3,7 +3,7 @@
 //!
 //! The restrictions apply to every protocol, so a client cannot bypass them by switching protocols.
 
-use ringpost_base::id::UserId;
+use ringpost_common::id::UserId;
 
 /// Prefix of a private room's name.
 const PRIVATE: char = '$';

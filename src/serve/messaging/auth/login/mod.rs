@@ -15,8 +15,8 @@ mod token;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use ringpost_base::id::UserId;
 use ringpost_base::util::json::parse_object;
+use ringpost_common::id::UserId;
 use serde_json::Value;
 
 pub use backend::{LoginDetails, LoginHeaders, LoginResponse};

@@ -15,8 +15,9 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ring::hmac;
-use ringpost_base::id::{NodeId, UserId};
+use ringpost_base::id::NodeId;
 use ringpost_base::util::json::parse_object;
+use ringpost_common::id::UserId;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 

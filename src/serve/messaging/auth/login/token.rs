@@ -18,9 +18,10 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use ringpost_base::config::{UserAuthConfig, millis};
-use ringpost_base::id::{ANONYMOUS_PREFIX, BACKEND_USER, UserId};
+use ringpost_base::config::millis;
 use ringpost_base::util::json::parse_object;
+use ringpost_common::config::UserAuthConfig;
+use ringpost_common::id::{ANONYMOUS_PREFIX, BACKEND_USER, UserId};
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;

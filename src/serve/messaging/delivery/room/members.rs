@@ -19,9 +19,9 @@
 //! member's subscription. A listener that was never confirmed becomes *dormant* instead, and
 //! receives nothing until it is next put in doubt.
 
-use ringpost_base::id::{SessionId, UserId};
 use ringpost_chat::features::member_check::{MemberCheck, MemberGrant};
 use ringpost_chat::{Position, Version};
+use ringpost_common::id::{SessionId, UserId};
 
 use super::{Events, Fetch, Found, Listener, Member, Posted, Room, Stage};
 

@@ -16,10 +16,10 @@
 
 use std::time::Duration;
 
-use ringpost_base::error::Outcome;
-use ringpost_base::id::StreamKey;
 use ringpost_base::util::map::Map;
 use ringpost_chat::{ChangeKind, Message, MessageKey, MessageState, OpenTimeout};
+use ringpost_common::error::Outcome;
+use ringpost_common::id::StreamKey;
 
 use super::source::{SenderHandle, Source};
 

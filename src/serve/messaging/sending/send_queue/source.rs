@@ -1,6 +1,6 @@
 //! Types that identify the sender behind a send queue.
 
-use ringpost_base::id::{SessionId, UserId};
+use ringpost_common::id::{SessionId, UserId};
 
 /// The scope of the ordering guarantee: messages from one source to one recipient stay in order.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]

@@ -4,7 +4,7 @@ mod open_messages;
 
 use std::time::Instant;
 
-use ringpost_base::id::{SessionId, UserId};
+use ringpost_common::id::{SessionId, UserId};
 
 use super::*;
 

@@ -1,10 +1,10 @@
 //! The JSON format of member lists, room lists and membership updates, which is shared by the
 //! client protocol and the backend API.
 
-use ringpost_base::error::{ErrorCode, Rejection};
-use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_base::util::json::AsText;
 use ringpost_chat::{Data, Permissions, PrefsPatch};
+use ringpost_common::error::{ErrorCode, Rejection};
+use ringpost_common::id::{RoomName, StreamKey, UserId};
 use serde::de::DeserializeOwned;
 use serde::{Serialize, Serializer};
 use utoipa::ToSchema;

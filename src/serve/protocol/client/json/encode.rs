@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use ringpost_base::error::ErrorCode;
 use ringpost_base::util::json::AsText;
+use ringpost_common::error::ErrorCode;
 use serde::Serialize;
 
 use super::conversations::{MemberList, PageReply, RoomList};

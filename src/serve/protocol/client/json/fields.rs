@@ -3,8 +3,8 @@
 
 use std::borrow::Cow;
 
-use ringpost_base::error::Rejection;
 use ringpost_base::id::Quoted;
+use ringpost_common::error::Rejection;
 use serde::Deserialize;
 use smallvec::SmallVec;
 

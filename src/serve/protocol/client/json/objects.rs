@@ -6,13 +6,13 @@ use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
-use ringpost_base::error::{ErrorCode, Rejection};
-use ringpost_base::id::{RoomName, SessionId, StreamKey, UserId};
 use ringpost_base::util::json::{AsText, to_vec};
 use ringpost_chat::{
     Addition, Alerts, ChangeKind, Data, EpochId, Mentions, MessageChange, MessageState, Position,
     Prefs, ReactionSummary,
 };
+use ringpost_common::error::{ErrorCode, Rejection};
+use ringpost_common::id::{RoomName, SessionId, StreamKey, UserId};
 use serde::{Deserialize, Serialize, Serializer};
 use utoipa::ToSchema;
 

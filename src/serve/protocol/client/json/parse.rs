@@ -3,10 +3,10 @@
 use std::borrow::Cow;
 use std::collections::HashSet;
 
-use ringpost_base::error::{ErrorCode, Rejection};
-use ringpost_base::id::{SessionId, StreamKey, UserId};
 use ringpost_base::util::hidden::Hidden;
 use ringpost_chat::{Addition, MessageName, Resume};
+use ringpost_common::error::{ErrorCode, Rejection};
+use ringpost_common::id::{SessionId, StreamKey, UserId};
 use serde_json::value::RawValue;
 
 use super::conversations::prefs_patch;

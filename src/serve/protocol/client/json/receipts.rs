@@ -2,7 +2,7 @@
 //!
 //! Doc comments on types that derive `ToSchema` are published in `docs/api/openapi.json`.
 
-use ringpost_base::error::MessageState;
+use ringpost_common::error::MessageState;
 use serde::Serialize;
 use utoipa::ToSchema;
 use utoipa::openapi::schema::{ObjectBuilder, Type};

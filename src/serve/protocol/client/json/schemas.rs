@@ -1,7 +1,7 @@
 //! OpenAPI schemas for `ringpost-base` types that cannot derive their own.
 
 use clap::ValueEnum as _;
-use ringpost_base::error::ErrorCode;
+use ringpost_common::error::ErrorCode;
 use utoipa::ToSchema;
 use utoipa::openapi::schema::{ObjectBuilder, Type};
 

@@ -2,10 +2,11 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use proptest::prelude::*;
-use ringpost_base::error::{ErrorCode, Rejection};
-use ringpost_base::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
+use ringpost_base::id::NodeId;
 use ringpost_base::util::hidden::Hidden;
 use ringpost_chat::{EpochId, OFFSET_END, Position, Resume};
+use ringpost_common::error::{ErrorCode, Rejection};
+use ringpost_common::id::{RoomName, SessionId, StreamKey, UserId};
 use serde_json::Value;
 use serde_json::value::RawValue;
 

@@ -221,7 +221,7 @@ impl Deflated {
 
 #[cfg(test)]
 mod tests {
-    use ringpost_base::error::CloseCode;
+    use ringpost_common::error::CloseCode;
 
     use super::super::tests::{LIMITS, decode_chunks};
     use super::super::{self as frame, Decoder};

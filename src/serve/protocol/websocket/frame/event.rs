@@ -1,7 +1,7 @@
 //! The decoder's output: messages, control frames and protocol violations.
 
 use bytes::Bytes;
-use ringpost_base::error::CloseCode;
+use ringpost_common::error::CloseCode;
 
 pub(super) const NOT_UTF8: Violation = Violation::new(CloseCode::InvalidUtf8, "text is not UTF-8");
 pub(super) const TOO_LARGE: Violation = Violation::new(CloseCode::TooBig, "message too large");

@@ -25,12 +25,12 @@ mod tests;
 
 use bytes::Bytes;
 use fastwebsockets::{OpCode, unmask};
-use ringpost_base::error::CloseCode;
+use ringpost_common::error::CloseCode;
 
 use self::deflate::{COMPRESSED, deflated_bytes_max};
 use self::event::{NOT_UTF8, TOO_LARGE};
 use self::header::{FIN, LENGTH, MASK_BYTES, MASKED, OPCODE, RSV, head_size, mask_size};
-pub use ringpost_base::error::close_code_is_valid;
+pub use ringpost_common::error::close_code_is_valid;
 
 pub use self::deflate::{Compressor, Deflate};
 #[cfg(test)]

@@ -18,8 +18,8 @@ use super::frame::Deflate;
 
 pub use self::origin::AllowedOrigin;
 pub use self::request::HandshakeError;
-pub use ringpost_base::upgrade::SUBPROTOCOL_JSON;
 pub use ringpost_base::util::headers::single;
+pub use ringpost_common::upgrade::SUBPROTOCOL_JSON;
 
 const DEFLATE: &str = "permessage-deflate";
 
@@ -39,7 +39,7 @@ impl Upgrade {
     /// Computes `Sec-WebSocket-Accept`. This is done on demand because redirects and rejections do
     /// not need it.
     pub fn accept(&self) -> HeaderValue {
-        ringpost_base::upgrade::accept(&self.key)
+        ringpost_common::upgrade::accept(&self.key)
     }
 }
 

@@ -1,6 +1,6 @@
 //! The error type shared by all handshake checks.
 
-use ringpost_base::error::CloseCode;
+use ringpost_common::error::CloseCode;
 
 /// An error response to a request on the client port.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

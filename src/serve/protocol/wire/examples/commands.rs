@@ -1,8 +1,5 @@
 //! Test fixtures for the commands of the chat crate, and for the batch that carries them.
 
-use ringpost_base::id::StreamKey;
-use ringpost_base::rpc;
-use ringpost_base::rpc::{Call, Rpc};
 use ringpost_chat::features::activation::ActivateRoom;
 use ringpost_chat::features::erasure::{ConfirmRemovals, EraseRoom, EraseUser};
 use ringpost_chat::features::member_check::{ChangedData, CheckMember, MemberCheck, MemberGrant};
@@ -18,6 +15,9 @@ use ringpost_chat::features::room_index::{
 };
 use ringpost_chat::features::summary::{Recency, Summarize, Summary};
 use ringpost_chat::{Grant, ListKey, ListSelection, Sequence};
+use ringpost_common::id::StreamKey;
+use ringpost_common::rpc;
+use ringpost_common::rpc::{Call, Rpc};
 
 use super::*;
 use crate::link::commands::RunCommands;

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use ringpost_base::id::{Generation, NodeId};
 use ringpost_chat::{EpochId, Process};
-use ringpost_cluster::map::{
+use ringpost_cluster::ring::PartitionId;
+use ringpost_map::{
     Coverage, DirectoryId, DirectoryToken, Entry, EntryChange, EntryChangeKind, EntryChanges,
     ExclusiveResources, FormerReplica, Incarnation, Join, ListedReplica, Owner, PartitionMap,
     ProposedReplica, Record, Removal, Token,
 };
-use ringpost_cluster::ring::PartitionId;
 
 fn node() -> NodeId {
     NodeId::new("n1").unwrap()
@@ -122,7 +122,7 @@ pub(crate) fn partition_map() -> PartitionMap {
     }
     let member = map.members[&node()].clone();
     map.missing.push((node(), member.clone()));
-    map.losses.push(ringpost_cluster::map::AcceptedLoss {
+    map.losses.push(ringpost_map::AcceptedLoss {
         node: node(),
         member,
         unix_ms: 302,

@@ -2,8 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use ringpost_base::id::RoomName;
-use ringpost_base::rpc::{Call, Decoder, Payload, Portable, RpcType};
 use ringpost_chat::features::room_data::ReadRoomData;
 use ringpost_chat::features::room_index::IndexPage;
 use ringpost_chat::{
@@ -11,6 +9,8 @@ use ringpost_chat::{
     StreamHistory, TableKey,
 };
 use ringpost_cluster::ring::{PartitionId, Partitions};
+use ringpost_common::id::RoomName;
+use ringpost_common::rpc::{Call, Decoder, Payload, Portable, RpcType};
 use serde_json::{Value, json};
 
 use crate::api::sessions::{CustomClose, NamePattern, SPARED_MAX, Selection, SessionAction};

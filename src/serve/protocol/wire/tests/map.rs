@@ -1,9 +1,9 @@
 //! Tests for the encoding of the partition map and its records.
 
 use ringpost_base::id::NodeId;
-use ringpost_base::rpc::{decode, encode};
-use ringpost_cluster::map::{PartitionMap, Record};
 use ringpost_cluster::ring::Partitions;
+use ringpost_common::rpc::{decode, encode};
+use ringpost_map::{PartitionMap, Record};
 
 use crate::wire::examples::map::{map_records, partition_map};
 

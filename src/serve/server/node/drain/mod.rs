@@ -16,11 +16,12 @@ mod schedule;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use ringpost_base::error::CloseCode;
 use ringpost_base::id::NodeId;
 use ringpost_base::util::lock::locked;
-use ringpost_cluster::ring::view::{DiskState, Member, MemberState};
+use ringpost_cluster::ring::view::{Member, MemberState};
+use ringpost_common::error::CloseCode;
 use ringpost_engine::router::{Router, Session};
+use ringpost_map::advertised::DiskState;
 use ringpost_net::runtime::tasks::wait_until;
 
 use self::schedule::{Peer, Schedule, has_successor};
@@ -178,7 +179,7 @@ impl Drain {
             is_live: member.state != MemberState::Down,
             was_live: self.live_at_start.contains(&member.id),
             // A member with a failed disk cannot take over either, so treat it as draining.
-            is_draining: member.draining || member.rejects_replicas(),
+            is_draining: member.draining || !member.metadata.is_fit,
         };
         let peers: Vec<Peer> = others.map(peer).collect();
         let mut successor_seen_at = locked(&self.successor_seen_at);
@@ -192,7 +193,7 @@ impl Drain {
     /// shutting down, and each node expects the others to return.
     pub fn cluster_continues(&self) -> bool {
         let topology = self.router.topology();
-        topology.view.members.iter().any(Member::accepts_replicas)
+        topology.view.members.iter().any(Member::can_own)
     }
 
     /// Returns whether the handoff is complete, or no node is left to hand off to.

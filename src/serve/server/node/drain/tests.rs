@@ -4,8 +4,9 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use ringpost_base::error::CloseCode;
-use ringpost_base::id::{NodeId, UserId};
+use ringpost_base::id::NodeId;
+use ringpost_common::error::CloseCode;
+use ringpost_common::id::UserId;
 use ringpost_engine::router::testing::{is_leaving, session, view, with_silent_peer};
 use ringpost_engine::router::{Router, Session};
 

@@ -140,7 +140,7 @@ fn removing_the_only_replicas_requires_accept_loss() {
     assert_eq!(code, 0, "{out}{error}");
     // The partitions resume once n3's lease is certain to have expired.
     wait_until(
-        ringpost_cluster::map::LEASES_OVER + scaled(TIMEOUT),
+        ringpost_map::LEASES_OVER + scaled(TIMEOUT),
         "all partitions are available",
         || cluster.nodes[0].metric("ringpost_partitions_unavailable") == 0,
     );

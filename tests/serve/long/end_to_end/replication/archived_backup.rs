@@ -466,7 +466,7 @@ fn an_import_keeps_ids_times_order_and_read_positions_and_can_be_repeated() {
     let reader =
         |user, read: u64| json!({"type": "member", "room": "t1", "user": user, "read": read});
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
-    let now = ringpost::config::millis(now.expect("the clock is set"));
+    let now = ringpost_base::config::millis(now.expect("the clock is set"));
     let lines = json_lines(&[
         json!({"type": "room", "room": "t1", "data": {"title": "Late parcel"}}),
         member_line("t1", "ann"),
@@ -835,7 +835,7 @@ fn an_import_skips_expired_messages_and_cannot_outrun_an_erasure() {
     let cluster = start(1, &["--archive-age=30d", "--passivate-after=300ms"]);
     let node = &cluster.nodes[0];
     let now = std::time::UNIX_EPOCH.elapsed().expect("the clock is set");
-    let now_ms = ringpost::config::millis(now);
+    let now_ms = ringpost_base::config::millis(now);
     let lines = json_lines(&[
         member_line("t", "ann"),
         message_line("t", "ann", "expired", LONG_AGO),

@@ -2,7 +2,7 @@
 
 use ringpost_chat::SendCondition;
 use ringpost_chat::features::erasure::EraseRoom;
-use ringpost_cluster::map::fixture;
+use ringpost_map::fixture;
 
 use super::*;
 use crate::router::tests::counting::link;

@@ -1,5 +1,5 @@
 use proptest::prelude::*;
-use ringpost_base::id::UserId;
+use ringpost_common::id::UserId;
 use serde_json::json;
 
 use super::*;

@@ -35,14 +35,15 @@ use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
-use ringpost_base::error::Outcome;
-use ringpost_base::id::{NodeId, RoomName, SessionId, StreamKey};
+use ringpost_base::id::NodeId;
 use ringpost_chat::features::history::{next_messages, resume};
 use ringpost_chat::testing::state_of;
 use ringpost_chat::{
     Budget, ChangeKind, Chunk, Count, EpochId, Message, MessageChange, MessageState, Meta, Offset,
     Operation, Position, Replica, Resume, Resumed, Served, Version, View,
 };
+use ringpost_common::error::Outcome;
+use ringpost_common::id::{RoomName, SessionId, StreamKey};
 use ringpost_protocol::wire::Wire;
 
 use crate::delivery::subscriber::{Progress, Subscriber};

@@ -15,8 +15,8 @@ use std::rc::Rc;
 
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
-use ringpost_base::error::Outcome::{Done, NotFound, RateLimited, Repeated, TooLarge};
 use ringpost_chat::{ChangeKind, MessageChange, MessageKey, MessageState, Meta};
+use ringpost_common::error::Outcome::{Done, NotFound, RateLimited, Repeated, TooLarge};
 
 use super::super::gaps::{BACKEND_GAPS_MAX, GAP_PARTS_MAX};
 use super::*;

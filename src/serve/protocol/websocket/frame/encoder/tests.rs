@@ -1,6 +1,6 @@
 //! Tests for frame encoding.
 
-use ringpost_base::error::CloseCode;
+use ringpost_common::error::CloseCode;
 
 use super::*;
 

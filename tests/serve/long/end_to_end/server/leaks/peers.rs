@@ -5,6 +5,7 @@ use std::time::Duration;
 use ringpost::id::{Generation, NodeId};
 use ringpost_cluster::membership::{Exchange, Identity, Record};
 use ringpost_cluster::ring::view::{Member, MemberState, Standing};
+use ringpost_map::advertised::Storage;
 use ringpost_net::wire::proto::peer_client::PeerClient;
 use ringpost_net::wire::{PROTOCOL_VERSION, proto};
 use ringpost_testkit::Node;
@@ -29,10 +30,9 @@ fn caller(cluster: &str, node: &str) -> proto::Caller {
         node: node.to_owned(),
         generation: 1,
         partitions: partitions().count().into(),
-        identity: None,
-        archive_file: None,
-        is_proxy: false,
-        key_sources: String::new(),
+        mode: "serve".to_owned(),
+        mode_version: ringpost_protocol::wire::PROTOCOL_VERSION,
+        data: bytes::Bytes::new(),
     }
 }
 
@@ -46,14 +46,12 @@ fn exchange(peer: &str, url: &str) -> proto::MemberList {
         url: url.into(),
         weight: 1,
         zone: None,
-        replicas: 2,
+        metadata: Storage::in_memory(2).into(),
         draining: false,
         leaving: false,
         restarts: false,
         unstable: None,
-        app: None,
         standing: Standing::FULL,
-        disk: None,
         state: MemberState::Alive,
     });
     proto::MemberList {
@@ -100,13 +98,16 @@ fn peer_with_another_protocol_version_is_rejected_with_a_reason() {
     let node = &cluster.nodes[0];
     Runtime::new().expect("the runtime starts").block_on(async {
         let mut client = client(node).await;
-        for version in [PROTOCOL_VERSION - 1, PROTOCOL_VERSION + 1] {
+        let fields: [fn(&mut proto::Caller) -> &mut u32; 2] =
+            [|it| &mut it.protocol_version, |it| &mut it.mode_version];
+        for (field, offset) in fields.into_iter().flat_map(|it| [(it, -1), (it, 1)]) {
             let mut call = exchange("127.0.0.1:1", "ws://n9");
-            call.caller.as_mut().expect("a caller").protocol_version = version;
+            let version = field(call.caller.as_mut().expect("a caller"));
+            let expected = *version;
+            *version = expected.wrapping_add_signed(offset);
+            let reason = format!("uses protocol version {version}, but expected {expected}");
             let rejected = client.exchange(call).await;
             let rejected = rejected.expect_err("the node rejects the call");
-            let reason =
-                format!("uses protocol version {version}, but expected {PROTOCOL_VERSION}");
             assert!(rejected.message().contains(&reason), "{rejected:?}");
         }
     });

@@ -1,0 +1,335 @@
+//! `ringpost export`: converts the pages of a backup of conversations to JSON Lines.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, BufWriter, Write};
+use std::process::ExitCode;
+
+use ringpost::id::{StreamKey, UserId};
+use ringpost_chat::features::import::lines::{
+    imported_version, member_line, message_line, room_line,
+};
+use ringpost_chat::features::room_data::RoomData;
+use ringpost_chat::{
+    Data, Key, MembershipRecord, Number, SavedMessage, SavedRow, SavedStream, Value, Version, table,
+};
+use ringpost_client::percent_encode;
+
+use super::file::Totals;
+use super::node::Node;
+use super::progress::Progress;
+use crate::cli::outcome::CommandResult;
+use crate::cli::serve::args::ExportArgs;
+
+/// Bounds the memory for [`Room::waiting`]. A longer run of silent messages counts as read.
+const WAITING_MAX: usize = 10_000;
+
+/// Exports all conversations, one room, or one user's conversations.
+pub async fn export(args: ExportArgs) -> CommandResult {
+    let exported = run(&args).await;
+    exported.map_err(|error| format!("{error}; the export is incomplete"))?;
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn run(args: &ExportArgs) -> Result<(), String> {
+    let mut node = Node::new(&args.node).map_err(|failure| failure.message)?;
+    let one_room = |room: &str| format!("export=true&room={}", percent_encode(room));
+    let queries = match (&args.room, &args.user) {
+        (Some(room), _) => vec![one_room(room.as_str())],
+        (_, Some(user)) => {
+            let rooms = rooms_of(&mut node, user).await?;
+            rooms.iter().map(|room| one_room(room)).collect()
+        }
+        (None, None) => vec!["export=true".to_owned()],
+    };
+    let unwritable = |error: io::Error| format!("standard output cannot be written: {error}");
+    let mut output = Output {
+        to: BufWriter::new(io::stdout()),
+        room: None,
+        bytes: 0,
+    };
+    let mut progress = Progress::new("exported");
+    let mut totals = Totals::default();
+    for (done, query) in queries.iter().enumerate() {
+        let mut after = None;
+        loop {
+            let page = node.page(query, after.as_deref(), false).await;
+            let page = page.map_err(|error| error.to_string())?;
+            totals.count(&page.block);
+            for saved in page.block.0 {
+                output.add(saved).map_err(unwritable)?;
+            }
+            (totals.bytes, totals.tombstones) = (output.bytes, 0);
+            progress.show((100 * done / queries.len()) as u64, totals);
+            let Some(next) = page.next else { break };
+            after = Some(next);
+        }
+    }
+    output.end_room().map_err(unwritable)?;
+    output.to.flush().map_err(unwritable)?;
+    totals.bytes = output.bytes;
+    progress.show(100, totals);
+    Ok(())
+}
+
+/// Returns the names of a user's rooms.
+async fn rooms_of(node: &mut Node, user: &UserId) -> Result<BTreeSet<String>, String> {
+    let mut rooms = BTreeSet::new();
+    // A new message moves its room to the first page, where only the second pass finds it.
+    for _ in 0..2 {
+        let mut after = None;
+        loop {
+            let page = node.rooms_of(user, after.as_deref()).await;
+            let (names, next) = page.map_err(|error| error.to_string())?;
+            rooms.extend(names);
+            after = next;
+            if after.is_none() {
+                break;
+            }
+        }
+    }
+    Ok(rooms)
+}
+
+/// The room that is being written. Its rows arrive before its messages.
+#[derive(Debug)]
+struct Room {
+    stream: StreamKey,
+    /// The number of its last message, or `None` if it is not a conversation.
+    last: Option<Number>,
+    data: Data,
+    /// The members that have yet to be written. One with unread messages follows the last message
+    /// that it has read, because its timestamp alone may be ambiguous. So does one with hidden
+    /// history.
+    members: Vec<(UserId, MembershipRecord)>,
+    /// For each version before which history is hidden from a member, the one that will hide the
+    /// same messages after an import. An import derives versions from timestamps, which are coarser
+    /// and come from the clock of the sender's node.
+    boundaries: BTreeMap<Version, Version>,
+    /// The highest version of the messages written, here and after an import.
+    versions: (Version, Version),
+    /// The timestamp of the last message written, or `None` before the room's first line.
+    last_ts: Option<u64>,
+    /// The messages that have yet to be written. A silent message has no number, so it waits for the
+    /// next one that has, and counts as read only by the members that have read that one.
+    waiting: Vec<SavedMessage>,
+}
+
+struct Output<W> {
+    to: W,
+    room: Option<Room>,
+    bytes: u64,
+}
+
+impl<W: Write> Output<W> {
+    fn add(&mut self, saved: SavedStream) -> io::Result<()> {
+        if self
+            .room
+            .as_ref()
+            .is_some_and(|it| it.stream != saved.stream)
+        {
+            self.end_room()?;
+        }
+        let room = self.room.get_or_insert_with(|| Room::new(saved.stream));
+        let mut lines = Vec::new();
+        if saved.messages.is_empty() {
+            for row in saved.rows {
+                room.add_row(row);
+            }
+        }
+        for message in saved.messages {
+            room.add_message(message, saved.is_archived, &mut lines);
+        }
+        self.write(&lines)
+    }
+
+    fn end_room(&mut self) -> io::Result<()> {
+        let lines = self.room.take().map(Room::end);
+        self.write(&lines.unwrap_or_default())
+    }
+
+    fn write(&mut self, lines: &[String]) -> io::Result<()> {
+        for line in lines {
+            self.bytes += line.len() as u64 + 1;
+            writeln!(self.to, "{line}")?;
+        }
+        Ok(())
+    }
+}
+
+impl Room {
+    fn new(stream: StreamKey) -> Self {
+        Self {
+            stream,
+            last: None,
+            data: Data::default(),
+            members: Vec::new(),
+            boundaries: BTreeMap::new(),
+            versions: Default::default(),
+            last_ts: None,
+            waiting: Vec::new(),
+        }
+    }
+
+    fn add_row(&mut self, SavedRow { key, state }: SavedRow) {
+        match (key, state.value) {
+            (Key::Tally, Value::Tally(tally)) => self.last = Some(tally.number),
+            (Key::Member(user), Value::Member(member)) => self.add_member(user, member),
+            (key, value) if key == table::key_of::<RoomData>(&()) => {
+                self.data = table::decode::<RoomData>(&value).unwrap_or_default();
+            }
+            _ => {}
+        }
+    }
+
+    fn add_member(&mut self, user: UserId, member: MembershipRecord) {
+        if member.hides_history {
+            let added = Version::at_ms(member.since.unix_ms());
+            self.boundaries.insert(member.since, added);
+        }
+        self.members.push((user, member));
+    }
+
+    fn add_message(&mut self, saved: SavedMessage, is_archived: bool, lines: &mut Vec<String>) {
+        // The messages that belong only in the archive predate all read positions.
+        let number = if is_archived { 0 } else { saved.number };
+        self.waiting.push(saved);
+        if is_archived || number > 0 || self.waiting.len() > WAITING_MAX {
+            self.write_waiting(number, lines);
+        }
+    }
+
+    /// Adds the lines of the waiting messages, as if they all had this number.
+    fn write_waiting(&mut self, number: Number, lines: &mut Vec<String>) {
+        for saved in std::mem::take(&mut self.waiting) {
+            let ts_ms = saved.message.ts_ms;
+            let imported = imported_version(Version::at_ms(ts_ms), self.versions.1);
+            self.advance(saved.version, imported);
+            self.lines_before(number, lines);
+            lines.push(message_line(self.stream.as_str(), &saved));
+            self.last_ts = Some(ts_ms);
+        }
+    }
+
+    /// Returns the remaining lines.
+    fn end(mut self) -> Vec<String> {
+        let mut lines = Vec::new();
+        self.write_waiting(Number::MAX, &mut lines);
+        self.advance(Version(u64::MAX), Version(u64::MAX));
+        self.lines_before(Number::MAX, &mut lines);
+        lines
+    }
+
+    /// Places the boundaries that lie between the last message and one with these versions.
+    fn advance(&mut self, version: Version, imported: Version) {
+        let (last, last_imported) = self.versions;
+        let later = self.boundaries.range_mut(last.next()..);
+        for (_, boundary) in later.take_while(|(since, _)| **since <= version) {
+            *boundary = (*boundary).clamp(last_imported.next(), imported);
+        }
+        self.versions = (last.max(version), imported);
+    }
+
+    /// Adds the lines that must precede the message with this number.
+    fn lines_before(&mut self, number: Number, lines: &mut Vec<String>) {
+        let (name, last) = (self.stream.as_str(), self.last.unwrap_or(0));
+        if self.last_ts.is_none() && self.last.is_some() {
+            lines.push(room_line(name, &self.data));
+            let caught_up = self
+                .members
+                .extract_if(.., |(_, it)| it.count >= last && !it.hides_history);
+            lines.extend(caught_up.map(|(user, member)| member_line(name, &user, &member, None)));
+            self.members
+                .sort_by_key(|(user, it)| Reverse((it.count, it.visible_from(), user.clone())));
+        }
+        // A member also waits for its boundary to be placed.
+        let is_due = |(_, it): &mut (UserId, MembershipRecord)| {
+            it.count < number && it.visible_from() <= self.versions.0
+        };
+        while let Some((user, mut member)) = self.members.pop_if(is_due) {
+            let read = (member.count < last).then(|| self.last_ts.unwrap_or(0));
+            member.since = *self.boundaries.get(&member.since).unwrap_or(&member.since);
+            lines.push(member_line(name, &user, &member, read));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ringpost::id::RoomName;
+    use ringpost_chat::features::import::lines::{Item, parse};
+    use ringpost_chat::{MemberDetails, Permissions};
+    use serde_json::{Value as Json, json};
+
+    use super::*;
+
+    const BASE_MS: u64 = 1_700_000_000_000;
+
+    fn version(us: u64) -> Version {
+        Version(Version::at_ms(BASE_MS).0 + us)
+    }
+
+    /// Exports a room with one member, who was added at 5,500 µs and has read up to the number
+    /// `count`. A message is given by its timestamp in ms, its version in µs, and its number. Times
+    /// are relative to [`BASE_MS`]. Returns the member's line.
+    fn member(hides_history: bool, count: Number, messages: &[(u64, u64, Number)]) -> Json {
+        let mut room = Room::new(StreamKey::Room(RoomName::new("r").unwrap()));
+        room.last = Some(messages.last().map_or(0, |(.., number)| *number));
+        let member = MembershipRecord {
+            permissions: Permissions::default(),
+            hides_history,
+            since: version(5500),
+            read: 0,
+            count,
+            has_read: false,
+            is_pending: false,
+            notice: 0,
+            details: MemberDetails::default().into(),
+        };
+        room.add_member(UserId::new("bob").unwrap(), member);
+
+        let mut lines = Vec::new();
+        for &(ms, us, number) in messages {
+            let line = json!({"type": "message", "room": "r", "from": "ann", "id": "m",
+                "ts": BASE_MS + ms, "body": 1});
+            let Ok((_, Item::Message(mut saved))) = parse(&line.to_string(), 2 * BASE_MS) else {
+                panic!("not a message");
+            };
+            (saved.version, saved.number) = (version(us), number);
+            room.add_message(saved, false, &mut lines);
+        }
+        lines.extend(room.end());
+        let line = lines.iter().find(|line| line.contains("bob"));
+        serde_json::from_str(line.unwrap()).unwrap()
+    }
+
+    #[test]
+    fn hidden_history_ends_at_the_same_message_after_an_import() {
+        for (count, messages, expected_us) in [
+            (0, &[][..], 5000),
+            (1, &[(4, 4100, 1), (6, 6100, 2)], 5000),
+            (1, &[(5, 5100, 1)], 5001),
+            (2, &[(5, 5100, 1), (5, 5200, 2), (5, 5600, 3)], 5002),
+            (0, &[(5, 5100, 1), (5, 5200, 2), (5, 5600, 3)], 5002),
+            (1, &[(5, 5100, 1), (5, 5200, 0), (5, 5600, 2)], 5002),
+            // The second message was in flight while the member was added.
+            (1, &[(2, 2100, 1), (3, 5600, 2)], 3000),
+            // The sender's clock is ahead.
+            (1, &[(8, 5100, 1), (9, 6100, 2)], 8001),
+        ] {
+            let line = member(true, count, messages);
+            let field = |name: &str| line[name].as_u64().unwrap_or(0);
+            let since = Version::at_ms(field("added_ts")).0 + field("added_after");
+            assert_eq!(Version(since), version(expected_us), "{messages:?}");
+        }
+    }
+
+    #[test]
+    fn a_silent_message_is_unread_if_the_next_message_is() {
+        // The messages with the numbers 2 to 4 have been erased.
+        let messages = [(6, 6000, 1), (7, 7000, 0), (8, 8000, 5)];
+        for count in [1, 3] {
+            assert_eq!(member(false, count, &messages)["read"], BASE_MS + 6);
+        }
+    }
+}

@@ -1,0 +1,130 @@
+//! The value types and parsers of the settings that only `serve` has.
+
+use std::str::FromStr;
+use std::time::Duration;
+
+use clap::ValueEnum;
+use ringpost_base::config::{millis, parse_duration};
+
+/// When writes are synced to disk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DiskSync {
+    /// Before they are acknowledged.
+    Always,
+    /// In the background, within the given interval.
+    Within(Duration),
+}
+
+/// The minimum number of replicas that must store a message before it is accepted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MinCopies {
+    /// Two in a cluster of three or more nodes, and one otherwise.
+    Auto,
+    /// A fixed number, regardless of the cluster's size.
+    Fixed(u8),
+}
+
+impl MinCopies {
+    /// Returns the effective minimum for a cluster of `known` members (live or absent) with a
+    /// replication factor of `replicas`.
+    pub fn effective(self, known: usize, replicas: usize) -> usize {
+        match self {
+            // In a two-node cluster, there is no spare node to replace a missing replica.
+            Self::Auto if known < 3 => 1,
+            Self::Auto => replicas.min(2),
+            Self::Fixed(copies) => copies.into(),
+        }
+    }
+}
+
+/// A type of webhook event.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum WebhookEvent {
+    /// A session was established.
+    Connected,
+    /// An established session ended.
+    Disconnected,
+    /// A message was rejected because the recipient's inbox was full.
+    InboxFull,
+    /// A node failed, which ended all of its sessions.
+    NodeDown,
+    /// A user did not read a message in time.
+    Unread,
+    /// A message was accepted.
+    Message,
+    /// A message was edited, deleted, completed or canceled, or timed out.
+    Changed,
+    /// A reaction was added or removed.
+    Reacted,
+    /// A member was added, updated or removed.
+    Member,
+    /// A member's read position advanced.
+    Read,
+    /// All messages in a stream, or from a sender, were removed.
+    Removed,
+    /// Events were dropped. This type cannot be disabled.
+    Gap,
+}
+
+impl WebhookEvent {
+    /// Returns the name used in `--webhook-events` and in webhook payloads.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Connected => "connected",
+            Self::Disconnected => "disconnected",
+            Self::InboxFull => "inbox_full",
+            Self::NodeDown => "node_down",
+            Self::Unread => "unread",
+            Self::Message => "message",
+            Self::Changed => "changed",
+            Self::Reacted => "reacted",
+            Self::Member => "member",
+            Self::Read => "read",
+            Self::Removed => "removed",
+            Self::Gap => "gap",
+        }
+    }
+}
+
+impl FromStr for WebhookEvent {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let mut events = Self::value_variants().iter().copied();
+        let event = events.find(|event| event.as_str() == text);
+        event.ok_or(
+            "valid events are connected, disconnected, inbox_full, node_down, unread, message, \
+             changed, reacted, member, read and removed",
+        )
+    }
+}
+
+/// Parses `--sync`: `always` or a duration.
+pub(super) fn sync(text: &str) -> Result<DiskSync, &'static str> {
+    match parse_duration(text) {
+        _ if text == "always" => Ok(DiskSync::Always),
+        Ok(time) if (10..=60_000).contains(&millis(time)) => Ok(DiskSync::Within(time)),
+        _ => Err("it must be always, or a time of 10ms to 60s"),
+    }
+}
+
+/// Parses `--min-copies`: `auto` or a number.
+pub(super) fn min_copies(text: &str) -> Result<MinCopies, &'static str> {
+    match text.parse() {
+        _ if text == "auto" => Ok(MinCopies::Auto),
+        Ok(copies) => Ok(MinCopies::Fixed(copies)),
+        Err(_) => Err("it must be auto, or a number from 1 to --replicas"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn webhook_events_are_parsed_from_their_names() {
+        for name in ["connected", "disconnected", "unread", "inbox_full"] {
+            assert_eq!(name.parse().map(WebhookEvent::as_str), Ok(name));
+        }
+    }
+}
