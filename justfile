@@ -40,7 +40,7 @@ schemas:
 clippy:
     .ci/run clippy
 
-# Checks that the `client` and `server` features each build without the other.
+# Checks that the features `proxy`, `serve` and `client` each build without the others.
 features:
     .ci/run features
 

@@ -272,7 +272,7 @@ fn the_router_has_one_impl() {
 #[test]
 fn paths_in_the_maintainer_docs_exist() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let parents = ["", "src", "src/serve"].map(|parent| root.join(parent));
+    let parents = ["", "src", "src/proxy", "src/serve"].map(|parent| root.join(parent));
     let exists = |path: &str| parents.iter().any(|parent| parent.join(path).exists());
     let mut missing = Vec::new();
     for document in ["ARCHITECTURE.md", "CONTRIBUTING.md"] {

@@ -30,7 +30,7 @@ x-app: &app
     start_period: 2m
 
 x-node: &node
-  image: ringpost:0.5.0
+  image: ringpost-proxy:0.5.0
   # node1 builds the image locally. Never pull it: a registry image with this name is not ours.
   pull_policy: never
   restart: unless-stopped
@@ -80,6 +80,7 @@ services:
     # Only node1 builds. Concurrent builds of the same tag fail with "image already exists".
     build:
       context: ../..
+      dockerfile: deploy/proxy/Dockerfile
     network_mode: service:pod1
     # Compose stops a service before those that it depends on, so the app outlives the handoff.
     depends_on:

@@ -19,7 +19,7 @@ import {
 
 const POD_IP = "10.1.2.3";
 const IMAGE_VARIABLES = Object.fromEntries(
-  [...read("Dockerfile").matchAll(/(RINGPOST_\w+)=(\S+)/g)].map((match) => match.slice(1)),
+  [...read("deploy/proxy/Dockerfile").matchAll(/(RINGPOST_\w+)=(\S+)/g)].map((match) => match.slice(1)),
 );
 const skip = platform.withoutCluster || withoutCurl();
 
