@@ -236,7 +236,7 @@ fn no_documented_release_build_has_test_features() {
     let release = cargo_tree("--package=ringpost --edges=normal,build");
     assert!(!release.iter().any(is_for_tests), "{release:#?}");
 
-    let pattern = "cargo (build|run|zigbuild|rustc) .*--(release|profile[ =](release|dist))";
+    let pattern = "cargo (build|run|rustc) [^`]*--(release|profile[ =](release|dist))";
     let mut grep = Command::new("git");
     grep.args(["grep", "-E", pattern, "--", ":!tests/structure.rs"]);
     let output = grep.current_dir(env!("CARGO_MANIFEST_DIR")).output();

@@ -248,7 +248,7 @@ const FILES: &[(&str, &str)] = files! {
 const SHARED_FILES: &[(&str, &str)] = &[
     ("/base.css", BASE_CSS),
     ("/favicon.svg", FAVICON_SVG),
-    ("/admin/page/dom.js", DOM_JS),
+    ("/serve/admin/page/dom.js", DOM_JS),
 ];
 
 fn all_files() -> impl Iterator<Item = &'static (&'static str, &'static str)> {

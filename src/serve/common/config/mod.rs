@@ -43,6 +43,7 @@ pub const NOTHING_PUBLIC: &str = "no rule grants anything to \"public\", so --an
     can only join rooms with subscription tokens; add such a rule to the --access file";
 
 // Help headings that are shared by several fields.
+const NODE: &str = "Node";
 const USERS: &str = "Client authentication";
 const ACCESS: &str = "Access control";
 const TLS: &str = "TLS";
@@ -62,7 +63,7 @@ const STORAGE: &str = "Replication and storage";
 // option, because clap gives the short names a special meaning.
 #[derive(Debug, Clone, Args)]
 #[command(
-    next_help_heading = "Node",
+    next_help_heading = NODE,
     mut_args(configure_flags()),
     mut_args(help::extend)
 )]
@@ -82,7 +83,8 @@ pub struct Config {
     ///
     /// Set this to the node count if `--seeds` is a DNS name that only resolves to the nodes
     /// started so far. It has no effect once the cluster exists.
-    #[arg(value_name = "N", value_parser = number::<u16>, default_value_t = 1)]
+    #[arg(value_name = "N", value_parser = number::<u16>, default_value_t = 1,
+          help_heading = NODE)]
     pub min_members: u16,
 
     /// Number of partitions in the cluster: a power of two from 256 to 16384. Default: 1024
@@ -92,7 +94,8 @@ pub struct Config {
     ///
     /// The data directory and the archive store the count, and reject a node with another value. To
     /// change it, restore a backup into a new cluster.
-    #[arg(value_name = "N", value_parser = number::<u32>, default_value_t = 1024)]
+    #[arg(value_name = "N", value_parser = number::<u32>, default_value_t = 1024,
+          help_heading = NODE)]
     pub partitions: u32,
 
     /// Failure domain of this node, such as a rack or an availability zone. Default: none
@@ -102,7 +105,8 @@ pub struct Config {
     ///
     /// A name has up to 64 characters from `A-Z a-z 0-9 . _ -`. An empty name, which Kubernetes
     /// passes for a missing pod label, means no zone.
-    #[arg(value_name = "NAME", value_parser = zone, default_value = "")]
+    #[arg(value_name = "NAME", value_parser = zone, default_value = "",
+          help_heading = NODE)]
     pub zone: std::option::Option<ZoneName>,
 
     /// Whether to compress messages to clients (permessage-deflate): `off` or `auto`. Default: off
@@ -110,7 +114,8 @@ pub struct Config {
     /// `auto` compresses for clients that support it, which includes browsers. This saves bandwidth
     /// on larger messages at the cost of CPU time. A room message is compressed once for all of its
     /// recipients on a node.
-    #[arg(value_name = "WHEN", value_enum, default_value_t)]
+    #[arg(value_name = "WHEN", value_enum, default_value_t,
+          help_heading = NODE)]
     pub compression: Compression,
 
     /// Trust the `?user=NAME` query parameter without authentication. For development only.

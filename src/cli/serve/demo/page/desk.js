@@ -1,6 +1,6 @@
 // The support desk's application model: its users and its message format.
 
-/** @typedef {import("../../../../clients/js/live.d.ts").ChatMessage} ChatMessage */
+/** @typedef {import("../../../../../clients/js/live.d.ts").ChatMessage} ChatMessage */
 
 export const NAMES = ["alice", "bob", "carol", "dave", "erin", "frank"];
 export const AGENT = "bob";

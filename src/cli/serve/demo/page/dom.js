@@ -1,8 +1,8 @@
 // DOM helpers for the demo page.
 
-import { byId, make, tint, write } from "../../../admin/page/dom.js";
+import { byId, make, tint, write } from "../../../../serve/admin/page/dom.js";
 
-export { byId, make, percent, point, svg, tint, write } from "../../../admin/page/dom.js";
+export { byId, make, percent, point, svg, tint, write } from "../../../../serve/admin/page/dom.js";
 
 /**
  * @param {Element} root

@@ -25,7 +25,7 @@ export class List {
   }
 
   /**
-   * @param {import("../../../../clients/js/live.d.ts").ListSnapshot} list
+   * @param {import("../../../../../clients/js/live.d.ts").ListSnapshot} list
    * @param {string | undefined} current the open room
    */
   draw({ rooms }, current) {

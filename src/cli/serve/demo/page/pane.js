@@ -120,7 +120,7 @@ export class Pane {
     this.#thread.draw();
   }
 
-  /** @param {import("../../../../clients/js/index.d.ts").State} state */
+  /** @param {import("../../../../../clients/js/index.d.ts").State} state */
   #onStateChange({ state, node, error }) {
     const last = this.#lastNode;
     this.connectedAt = state === "connected" ? now() : undefined;

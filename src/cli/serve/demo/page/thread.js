@@ -8,8 +8,8 @@ import { announce, chip, duration, find, make, now, setChildren, write } from ".
 import { countChatMessage } from "./traffic.js";
 import { drawRoute, originAt } from "./way.js";
 
-/** @typedef {import("../../../../clients/js/index.d.ts").Client} Client */
-/** @typedef {import("../../../../clients/js/live.d.ts").Chat} Chat */
+/** @typedef {import("../../../../../clients/js/index.d.ts").Client} Client */
+/** @typedef {import("../../../../../clients/js/live.d.ts").Chat} Chat */
 /** @typedef {import("./desk.js").ChatMessage} ChatMessage */
 
 /** Maximum number of notes retained. The oldest are evicted first. */
@@ -97,7 +97,7 @@ export class Thread {
 
   /**
    * Announces an incoming message from any room and records its route.
-   * @param {import("../../../../clients/js/index.d.ts").Message} message
+   * @param {import("../../../../../clients/js/index.d.ts").Message} message
    * @param {string} room
    */
   async onMessage(message, room) {

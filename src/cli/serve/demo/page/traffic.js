@@ -4,7 +4,7 @@
 import { announce, byId, duration, now, write } from "./dom.js";
 import { ChatTracker, Ledger } from "./ledger.js";
 
-/** @typedef {import("../../../../clients/js/index.d.ts").Client} Client */
+/** @typedef {import("../../../../../clients/js/index.d.ts").Client} Client */
 /** @typedef {import("./pane.js").Pane} Pane */
 
 const INTERVAL_MS = 100;
