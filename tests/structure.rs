@@ -155,9 +155,9 @@ fn cargo_tree(arguments: &str) -> BTreeSet<String> {
         .args(["tree", "--frozen", "--prefix=none", "--format={p} {f}"])
         .args(arguments.split(' '))
         .output()
-        .unwrap();
+        .expect("cargo starts");
     assert!(output.status.success(), "{output:?}");
-    let text = String::from_utf8(output.stdout).unwrap();
+    let text = String::from_utf8_lossy(&output.stdout);
     text.lines().map(|line| line.replace(" (*)", "")).collect()
 }
 

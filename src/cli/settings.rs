@@ -316,5 +316,6 @@ fn rejected_value(error: &clap::Error) -> Option<(String, String, String)> {
     Some((flag.to_owned(), value, reason))
 }
 
-#[cfg(all(test, feature = "proxy", feature = "serve"))]
+#[cfg(test)]
+#[cfg(all(feature = "proxy", feature = "serve"))]
 mod tests;

@@ -67,7 +67,6 @@ const STORAGE: &str = "Replication and storage";
     mut_args(configure_flags()),
     mut_args(help::extend)
 )]
-#[expect(clippy::struct_excessive_bools, reason = "each is a flag")]
 pub struct Config {
     /// Unique name of this node in the cluster: 1-64 characters from `A-Z a-z 0-9 . _ -`
     ///

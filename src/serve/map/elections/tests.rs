@@ -152,7 +152,7 @@ fn an_owner_with_a_failed_disk_is_replaced_only_by_an_in_sync_replica() {
         let mut cluster = Cluster::with_follower("c", first);
         let (replicas, disk) = (2, Some(DiskState::Rejecting));
         cluster.update_member("a", |member| {
-            member.metadata = Storage { replicas, disk }.into()
+            member.metadata = Storage { replicas, disk }.into();
         });
         assert_eq!(cluster.elect(), expected);
     }
