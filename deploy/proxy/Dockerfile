@@ -19,7 +19,7 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry \
  && env "CC_${arch}_unknown_linux_musl=musl-gcc" \
     cargo build --release --locked --package ringpost --no-default-features --features proxy --target "$arch-unknown-linux-musl" \
  && install -m 0755 "target/$arch-unknown-linux-musl/release/ringpost" /ringpost \
- && .ci/release licenses /ringpost > /LICENSES-THIRD-PARTY
+ && .ci/release licenses /ringpost proxy > /LICENSES-THIRD-PARTY
 
 # To package a prebuilt static binary, replace the stage above with a directory that contains
 # `ringpost` and `LICENSES-THIRD-PARTY`: --build-context build=DIRECTORY

@@ -71,7 +71,7 @@ pub struct NodeConfig {
     #[arg(value_name = "HOST:PORT,...", value_parser = list::<String>, default_value = "")]
     pub seeds: std::vec::Vec<String>,
 
-    /// URL at which clients reach this node, such as `ws://host:port` or `wss://host`.
+    /// URL that this node reports as its own, such as `ws://host:port` or `wss://host`.
     /// Default: the `--listen` address, with `ws://` (or `wss://` if TLS is enabled)
     #[arg(value_name = "URL")]
     pub advertise_url: Option<String>,
@@ -88,7 +88,7 @@ pub struct NodeConfig {
 
     /// Number of threads that serve clients and peers (1-1024). Default: half the number of CPUs
     ///
-    /// More threads increase throughput, at the cost of more CPU time per message.
+    /// More threads increase throughput, at the cost of more CPU time for the same load.
     #[arg(value_name = "N", value_parser = number::<u16>)]
     pub threads: Option<u16>,
 
@@ -96,10 +96,10 @@ pub struct NodeConfig {
     #[command(flatten, next_help_heading = PEERS)]
     pub peers: PeerAuthConfig,
 
-    /// Allow unauthenticated peers and backends on non-loopback addresses. Default: false
+    /// Allow unauthenticated peers and admin requests on non-loopback addresses. Default: false
     ///
-    /// Anyone who can reach the peer port can then join the cluster and read messages. Use this
-    /// only on a network that is dedicated to the cluster.
+    /// Anyone who can reach the peer port can then join the cluster and read its traffic. Use
+    /// this only on a network that is dedicated to the cluster.
     #[arg(value_name = "BOOL", value_parser = BoolishValueParser::new(), default_value = "false",
           action = ArgAction::Set, num_args = 0..=1, require_equals = true,
           default_missing_value = "true", help_heading = PEERS)]

@@ -69,7 +69,7 @@ pub struct Metadata {
     /// Whether the node can do an owner's work. An unfit node is off the ring, unless all are unfit.
     pub is_fit: bool,
     /// How many stable members must remain for the unstable ones to be left off the ring. The
-    /// highest value among the live members applies.
+    /// highest value among the live members applies. At most [`PREFERENCE_MAX`](super::PREFERENCE_MAX).
     pub stable_min: u8,
     /// At most [`Self::DATA_BYTES_MAX`] bytes that only the mode can read. Gossip does not validate
     /// them.

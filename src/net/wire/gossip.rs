@@ -8,6 +8,7 @@ use prost::Message;
 use ringpost_base::config::NodeConfig;
 use ringpost_base::id::{Generation, NodeId, ZoneName};
 use ringpost_cluster::membership::{Exchange, HealthFeedback, Identity, Record};
+use ringpost_cluster::ring::PREFERENCE_MAX;
 use ringpost_cluster::ring::view::{Member, MemberState, Metadata, Standing, Unstable};
 
 use super::proto::gossip_header::{IndirectProbe, Kind};
@@ -167,6 +168,8 @@ impl TryFrom<proto::Member> for Identity {
             (1..=NodeConfig::WEIGHT_MAX).contains(&member.weight),
             "weight",
         )?;
+        let stable_min = usize::from(member.metadata.stable_min);
+        ensure(stable_min <= PREFERENCE_MAX, "number of stable members")?;
         Ok(Self::new(member))
     }
 }

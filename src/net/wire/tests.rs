@@ -174,6 +174,7 @@ fn invalid_members_are_rejected() {
     assert!(with(|_| {}).is_ok());
     assert!(with(|member| member.weight = 0).is_err());
     assert!(with(|member| member.weight = 65).is_err());
+    assert!(with(|member| member.metadata.stable_min = 9).is_err());
     assert!(with(|member| member.metadata.data = [0; 256].into()).is_ok());
     assert!(with(|member| member.metadata.data = [0; 257].into()).is_err());
     assert!(with(|member| member.generation = Generation(1 << 53)).is_err());
