@@ -40,7 +40,8 @@ pub fn reject_foreign_hosts<B>(request: &Request<B>) -> Result<(), &'static str>
         return Ok(());
     }
     let message = "on a loopback address without --api-keys-file, the Host header must be \
-                   localhost or an IP address such as 127.0.0.1";
+                   localhost or an IP address such as 127.0.0.1, and not 0.0.0.0, [::] or an \
+                   IPv4-mapped address";
     Err(message)
 }
 
@@ -82,6 +83,13 @@ mod tests {
             request = request.header(HOST, *host);
         }
         reject_foreign_hosts(&request.body(()).unwrap()).is_ok()
+    }
+
+    #[test]
+    fn the_error_says_which_ip_addresses_are_rejected() {
+        let request = Request::get("/").header(HOST, "0.0.0.0").body(());
+        let error = reject_foreign_hosts(&request.unwrap()).unwrap_err();
+        assert!(error.contains("not 0.0.0.0"), "{error}");
     }
 
     #[test]
