@@ -1,15 +1,14 @@
 //! Limits long-lived connections, so that a full node can still pass requests to its users.
 //!
 //! Each WebSocket or event stream takes two file descriptors, and one of the local ports that exist
-//! for each destination. If streams took the last of either, every delivery would fail.
+//! for each destination. If streams took the last of either, every delivery would fail. So a
+//! reserve is kept, and whatever else outsiders can keep open gets only a part of it.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
 use ringpost_base::id::NodeId;
 use ringpost_base::util::lock::locked;
-
-use crate::rules::target::Refusal;
 
 /// How many connections are kept free for requests, unless that is more than a quarter of all.
 const RESERVE: usize = 1024;
@@ -22,6 +21,9 @@ pub struct Capacity {
     by_files: usize,
     /// The number of streams that the local ports allow, for each destination that needs them.
     by_ports: usize,
+    /// How many connections each kind that may be idle can take from the reserve: those to the app,
+    /// and those of strangers on the admin port. Clients get twice that.
+    pub spare: usize,
     app_needs_ports: bool,
     streams: Mutex<Counts>,
 }
@@ -36,13 +38,18 @@ struct Counts {
 impl Capacity {
     /// Takes the limits of this process, each `None` if it is unknown.
     pub fn new(files: Option<u64>, ports: Option<u64>, app_needs_ports: bool) -> Arc<Self> {
-        let usable = |all: Option<u64>, reserve: usize| {
+        let split = |all: Option<u64>, reserve: usize| {
             let all = all.and_then(|all| usize::try_from(all).ok());
-            all.map_or(usize::MAX, |all| all - reserve.min(all / 4))
+            let all = all.unwrap_or(usize::MAX);
+            let reserve = reserve.min(all / 4);
+            (all - reserve, reserve)
         };
+        let (by_files, file_reserve) = split(files, 2 * RESERVE);
+        let (by_ports, port_reserve) = split(ports, RESERVE);
         Arc::new(Self {
-            by_files: usable(files, 2 * RESERVE),
-            by_ports: usable(ports, RESERVE),
+            by_files,
+            by_ports,
+            spare: (file_reserve / 8).min(port_reserve / 4).max(1),
             app_needs_ports,
             streams: Mutex::default(),
         })
@@ -58,25 +65,32 @@ impl Capacity {
         Incoming(Arc::clone(self))
     }
 
-    /// Counts a new stream until the returned slot is dropped.
-    pub fn reserve(self: &Arc<Self>, destination: Destination) -> Result<Slot, Refusal> {
-        let streams = &mut *locked(&self.streams);
-        let count = *streams.by_destination.get(&destination).unwrap_or(&0);
-        if streams.files >= self.by_files {
-            return Err(Refusal::Full(format!(
-                "{} connections are all that the open file limit allows (ulimit -n)",
-                streams.files
-            )));
-        }
+    /// Fails if a client's new connection would leave too few files for deliveries and probes.
+    pub fn admit_client(&self) -> Result<(), String> {
+        check_files(locked(&self.streams).files, self.by_files + 2 * self.spare)
+    }
+
+    /// Fails if there is no room for a new stream.
+    fn check(&self, streams: &Counts, destination: &Destination) -> Result<(), String> {
+        check_files(streams.files, self.by_files)?;
+        let count = *streams.by_destination.get(destination).unwrap_or(&0);
         if count >= self.by_ports && self.needs_ports(destination.as_ref()) {
-            return Err(Refusal::Full(format!(
+            return Err(format!(
                 "{count} streams are all that the local ports allow (net.ipv4.ip_local_port_range)"
-            )));
+            ));
         }
+        Ok(())
+    }
+
+    /// Counts a new stream until the returned slot is dropped.
+    pub fn reserve(self: &Arc<Self>, destination: Destination) -> Result<Slot, String> {
+        let streams = &mut *locked(&self.streams);
+        self.check(streams, &destination)?;
         streams.files += 1;
-        streams
+        *streams
             .by_destination
-            .insert(destination.clone(), count + 1);
+            .entry(destination.clone())
+            .or_default() += 1;
         let capacity = Arc::clone(self);
         Ok(Slot {
             capacity,
@@ -95,6 +109,15 @@ impl Capacity {
             ("ports", counts.max().unwrap_or(0), self.by_ports),
         ]
     }
+}
+
+fn check_files(files: usize, limit: usize) -> Result<(), String> {
+    if files < limit {
+        return Ok(());
+    }
+    Err(format!(
+        "{files} connections are all that the open file limit allows (ulimit -n)"
+    ))
 }
 
 pub struct Incoming(Arc<Capacity>);

@@ -127,7 +127,6 @@ pub async fn serve(
     handler: Box<dyn Handler>,
     policy: Policy,
 ) {
-    let counted = node.capacity.count_incoming();
     let (socket, upgrade) = (Mutex::new(socket), Mutex::new(None));
     let reset = CancellationToken::new();
     let (has_request, is_handshake) = (AtomicBool::new(false), AtomicBool::new(false));
@@ -138,7 +137,8 @@ pub async fn serve(
     };
     let service = service_fn(|request: Request<Incoming>| {
         has_request.store(true, Relaxed);
-        is_handshake.store(request.headers().contains_key(UPGRADE), Relaxed);
+        let wants_upgrade = request.headers().contains_key(UPGRADE);
+        is_handshake.store(wants_upgrade, Relaxed);
         let (wants_events, version) = (
             wants_event_stream(request.method(), request.headers()),
             request.version(),
@@ -154,10 +154,11 @@ pub async fn serve(
             let mut reply = result.unwrap_or_else(|error| {
                 node.errors.record(&exchange.summary, &error);
                 let mut response = error.to_response(wants_events);
-                // hyper would close the connection over an unread body without saying so.
-                response
-                    .headers_mut()
-                    .extend(has_body.then_some((CONNECTION, CLOSE)));
+                // hyper would close the connection over an unread body without saying so. And a
+                // stream that a full node has rejected must not go on taking up room.
+                if has_body || wants_upgrade || wants_events {
+                    response.headers_mut().insert(CONNECTION, CLOSE);
+                }
                 response.into()
             });
             if reply.upgrade.is_some() {
@@ -232,7 +233,7 @@ pub async fn serve(
             let forwarder = Arc::clone(node);
             node.tasks.spawn(async move {
                 forwarder.relay(&mut tunnel, &mut lease).await;
-                drop((handler, counted));
+                drop(handler);
             });
         }
     }

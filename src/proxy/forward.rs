@@ -201,7 +201,7 @@ impl Forwarder {
 
     fn reserve(&self, usage: Usage, peer: Option<&NodeId>) -> Result<Option<Slot>, Refusal> {
         let slot = (usage == Usage::Stream).then(|| self.capacity.reserve(peer.cloned()));
-        slot.transpose()
+        slot.transpose().map_err(Refusal::Full)
     }
 
     async fn call(&self, member: &Member, call: &Call) -> Result<Upstream, Refusal> {

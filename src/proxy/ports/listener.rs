@@ -23,8 +23,9 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::admin::AdminPort;
 use super::client::ClientPort;
+use crate::capacity;
 use crate::downstream::{self, Exchange, Handler, Policy};
-use crate::error::{Error, owning};
+use crate::error::{Cause, Error, owning};
 use crate::error_log::Summary;
 use crate::forward::{Forwarder, Reply};
 use crate::rules::headers::Sender;
@@ -131,12 +132,26 @@ struct Connection {
     id: u64,
     /// Set once a trusted proxy's connection has become one client's WebSocket.
     websocket: OnceLock<Forwarded>,
+    _counted: capacity::Incoming,
 }
 
 impl Connection {
     /// Returns `None` if the connection is to be closed without a response.
     fn admit(listener: &Arc<Listener>, tcp: &TcpStream, ip: IpAddr) -> Option<Box<Self>> {
         let (node, has_tls) = (&listener.node, listener.tls.is_some());
+        let refuse = |error: Error| {
+            let summary = Summary {
+                client: Some(ip),
+                ..Summary::default()
+            };
+            node.errors.record(&summary, &error);
+            None
+        };
+        if listener.is_for_clients()
+            && let Err(reason) = node.capacity.admit_client()
+        {
+            return refuse(Error::Unavailable(Cause::new(&node.cluster.me, reason)));
+        }
         let verdict = listener.admission(|admission, now| admission.open(ip, has_tls, now));
         if listener.is_for_clients() {
             node.cluster.shared_metrics.connections.inc();
@@ -144,14 +159,7 @@ impl Connection {
         match verdict {
             AdmissionVerdict::Admitted => {}
             AdmissionVerdict::Over(limit) => drop(listener.over_limit(limit)),
-            AdmissionVerdict::Dropped(limit) => {
-                let summary = Summary {
-                    client: Some(ip),
-                    ..Summary::default()
-                };
-                node.errors.record(&summary, &listener.over_limit(limit));
-                return None;
-            }
+            AdmissionVerdict::Dropped(limit) => return refuse(listener.over_limit(limit)),
         }
         let is_loopback = |ip: IpAddr| ip.to_canonical().is_loopback();
         let connection = Self {
@@ -166,6 +174,7 @@ impl Connection {
             verdict,
             id: rand::random(),
             websocket: OnceLock::new(),
+            _counted: node.capacity.count_incoming(),
         };
         connection.count(0, 1);
         Some(Box::new(connection))

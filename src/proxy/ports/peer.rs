@@ -15,6 +15,7 @@ use tonic::Status;
 
 use super::listener::HEADERS_MAX;
 use super::status;
+use crate::capacity;
 use crate::downstream::{self, Exchange, Handler, Policy};
 use crate::error::{Error, full};
 use crate::forward::{Forwarder, Reply, Route};
@@ -49,6 +50,7 @@ impl Services for PeerPort {
         let handler = Box::new(PeerConnection {
             node: Arc::clone(&node),
             accepted: Mutex::default(),
+            _counted: node.capacity.count_incoming(),
         });
         let serving = async move { downstream::serve(&node, socket, handler, policy).await };
         self.0.tasks.spawn(serving);
@@ -59,6 +61,7 @@ struct PeerConnection {
     node: Arc<Forwarder>,
     /// The route for the next request, once its offer has been accepted.
     accepted: Mutex<Option<Route>>,
+    _counted: capacity::Incoming,
 }
 
 impl PeerConnection {

@@ -288,7 +288,7 @@ fn either_side_may_close_an_idle_connection_and_no_request_is_repeated(proxies: 
 }
 
 fn a_full_node_rejects_streams_at_once_and_still_delivers(mut proxies: Proxies) {
-    const FILES: usize = 160;
+    const FILES: usize = 320;
     let limited = format!(r#"ulimit -n {FILES}; exec "$0" "$@""#);
     proxies.cluster.nodes[1].runner = ["sh", "-c", &limited].map(str::to_owned).into();
     let proxies = proxies.started();
@@ -308,7 +308,13 @@ fn a_full_node_rejects_streams_at_once_and_still_delivers(mut proxies: Proxies) 
     });
     for entry in [0, 1] {
         let start = Instant::now();
-        assert_eq!(proxies.connect(entry).get(&target, UPGRADE).status(), 503);
+        let mut rejected = proxies.connect(entry);
+        let response = rejected.get(&target, UPGRADE);
+        assert_eq!(
+            (response.status(), &*response.header("connection")),
+            (503, "close")
+        );
+        drop(rejected);
         let mut events = proxies.connect(entry);
         events.request(&format!("GET {target}"), EVENTS);
         events.expect_empty_event_stream();
@@ -319,6 +325,14 @@ fn a_full_node_rejects_streams_at_once_and_still_delivers(mut proxies: Proxies) 
         assert_eq!(deliver(&proxies, entry, &key), "n2");
         assert_eq!(proxies.request(entry, &key).response().body, "n2");
     }
+    let crowd: Vec<_> = (0..FILES / 3).map(|_| proxies.connect(1)).collect();
+    let mut crowd = crowd.into_iter().rev();
+    let start = Instant::now();
+    crowd.next().expect("the last one").expect_end();
+    assert!(start.elapsed() < scaled(2 * SECOND), "it was not refused");
+    assert_eq!(deliver(&proxies, 1, &key), "n2");
+    assert!(proxies.node(1).is_ready());
+    drop(crowd);
     let files = r#"ringpost_proxy_utilization{resource="files"}"#;
     assert!(proxies.node(1).metric_f64(files) >= 1.0);
     proxies.wait_ring(&[0, 1]);
