@@ -22,6 +22,7 @@ pub fn findings(cluster: &Value) -> Vec<String> {
             field("not_ready").map(|reason| format!("unready   {id}: {reason}")),
             field("app_error")
                 .map(|error| format!("app       {id}'s app failed its check: {error}")),
+            field("full").map(|reason| format!("full      {id} rejects new WebSockets: {reason}")),
             field("call_error").map(|error| {
                 let peer = text(&member["peer"]);
                 format!("link      {me} cannot call {id} at {peer}: {error}")

@@ -70,6 +70,13 @@ impl Capacity {
         check_files(locked(&self.streams).files, self.by_files + 2 * self.spare)
     }
 
+    /// Returns why new streams are rejected, at least for one destination.
+    pub fn why_full(&self) -> Option<String> {
+        let streams = locked(&self.streams);
+        let mut destinations = streams.by_destination.keys().chain([&None]);
+        destinations.find_map(|destination| self.check(&streams, destination).err())
+    }
+
     /// Fails if there is no room for a new stream.
     fn check(&self, streams: &Counts, destination: &Destination) -> Result<(), String> {
         check_files(streams.files, self.by_files)?;

@@ -201,7 +201,9 @@ impl Forwarder {
 
     fn reserve(&self, usage: Usage, peer: Option<&NodeId>) -> Result<Option<Slot>, Refusal> {
         let slot = (usage == Usage::Stream).then(|| self.capacity.reserve(peer.cloned()));
-        slot.transpose().map_err(Refusal::Full)
+        // The log line names the request's target, which may have plenty of room.
+        let full = |reason| Refusal::Full(format!("{} is full: {reason}", self.cluster.me));
+        slot.transpose().map_err(full)
     }
 
     async fn call(&self, member: &Member, call: &Call) -> Result<Upstream, Refusal> {

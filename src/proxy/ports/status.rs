@@ -46,6 +46,8 @@ pub struct Report {
     not_ready: Option<String>,
     /// Why its app failed the last check, if it did.
     app_error: Option<String>,
+    /// Why it rejects new streams, if it does.
+    full: Option<String>,
     /// Its log filter, if the survey has changed that.
     log_filter: Option<String>,
 }
@@ -58,6 +60,7 @@ pub fn report(node: &Forwarder, survey: &Survey) -> Report {
         digest: node.cluster.view().ring.digest.to_string(),
         not_ready: node.cluster.why_not_ready(),
         app_error: node.cluster.app_error(),
+        full: node.capacity.why_full(),
         log_filter: filter.and_then(|filter| node.controls.set_log_filter(filter)),
     }
 }
@@ -129,6 +132,7 @@ pub async fn cluster(node: &Forwarder) -> Response<Body> {
             "digest": report.map(|it| &it.digest),
             "not_ready": report.map(|it| &it.not_ready),
             "app_error": report.map(|it| &it.app_error),
+            "full": report.map(|it| &it.full),
             "call_error": result.and_then(Result::err),
         })
     };

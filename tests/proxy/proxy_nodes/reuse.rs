@@ -320,11 +320,19 @@ fn a_full_node_rejects_streams_at_once_and_still_delivers(mut proxies: Proxies) 
         events.expect_empty_event_stream();
         assert!(start.elapsed() < scaled(2 * SECOND), "they waited for room");
         let fields = json!({"status": 503, "key": key, "target_node": "n2"});
-        assert_logged(proxies.node(entry), &fields, "ulimit -n");
+        assert_logged(proxies.node(entry), &fields, "n2 is full: ");
+        wait_for_status(proxies.node(entry), "full      n2 rejects new WebSockets");
 
         assert_eq!(deliver(&proxies, entry, &key), "n2");
         assert_eq!(proxies.request(entry, &key).response().body, "n2");
     }
+    let elsewhere = format!("/?room={}", proxies.key_of(0));
+    assert_eq!(proxies.connect(1).get(&elsewhere, UPGRADE).status(), 503);
+    assert_logged(
+        proxies.node(1),
+        &json!({"target_node": "n1"}),
+        "n2 is full: ",
+    );
     let crowd: Vec<_> = (0..FILES / 3).map(|_| proxies.connect(1)).collect();
     let mut crowd = crowd.into_iter().rev();
     let start = Instant::now();
