@@ -18,7 +18,7 @@ use futures_util::future::{BoxFuture, OptionFuture};
 use http_body_util::BodyExt as _;
 use hyper::Request;
 use hyper::body::{Body as _, Incoming};
-use hyper::header::{CONNECTION, UPGRADE};
+use hyper::header::CONNECTION;
 use hyper::http::request::Parts;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -31,7 +31,7 @@ use tokio_util::sync::CancellationToken;
 use crate::error::Error;
 use crate::error_log::Summary;
 use crate::forward::{Forwarder, Reply};
-use crate::rules::headers::{CLOSE, KEY, encode_key, wants_event_stream};
+use crate::rules::headers::{CLOSE, KEY, encode_key, wants_event_stream, wants_websocket};
 use crate::rules::reuse::{Origin, Usage};
 use crate::rules::target::{Key, is_stopping};
 use crate::socket::{BUFFER_BYTES, Lent, Socket};
@@ -137,7 +137,7 @@ pub async fn serve(
     };
     let service = service_fn(|request: Request<Incoming>| {
         has_request.store(true, Relaxed);
-        let wants_upgrade = request.headers().contains_key(UPGRADE);
+        let wants_upgrade = wants_websocket(request.headers());
         is_handshake.store(wants_upgrade, Relaxed);
         let (wants_events, version) = (
             wants_event_stream(request.method(), request.headers()),

@@ -8,7 +8,6 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use hyper::Request;
 use hyper::body::Incoming;
-use hyper::header::UPGRADE;
 use ringpost_base::limits::admission::{Admission, AdmissionVerdict, Limit};
 use ringpost_base::tls;
 use ringpost_base::util::forwarded;
@@ -28,7 +27,7 @@ use crate::downstream::{self, Exchange, Handler, Policy};
 use crate::error::{Cause, Error, owning};
 use crate::error_log::Summary;
 use crate::forward::{Forwarder, Reply};
-use crate::rules::headers::Sender;
+use crate::rules::headers::{Sender, wants_websocket};
 use crate::rules::reuse::Origin;
 use crate::socket::configure_client;
 
@@ -58,6 +57,12 @@ impl Listener {
         if let Port::Admin(_) = port {
             config.connections.connections_max = ADMIN_CONNECTIONS_MAX;
             config.connections.connections_per_address_max = ADMIN_CONNECTIONS_PER_ADDRESS_MAX;
+            // `--exempt-networks` replaces its default, but the app must never be limited.
+            let loopback = ["127.0.0.0/8", "::1/128"].map(|it| it.parse().expect("it is valid"));
+            config
+                .connections
+                .exempt_networks
+                .extend_from_slice(&loopback);
         }
         Arc::new(Self {
             node,
@@ -233,7 +238,7 @@ impl Connection {
         if let AdmissionVerdict::Over(limit) = self.verdict {
             return Err(limit.into());
         }
-        if request.headers().contains_key(UPGRADE)
+        if wants_websocket(request.headers())
             && !listener.admission(|admission, now| admission.handshake(client, now))
         {
             return Err(listener.over_limit(Limit::Rate));

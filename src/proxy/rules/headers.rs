@@ -77,7 +77,7 @@ pub fn prepare_request(head: &mut request::Parts, sender: Sender) -> Result<(), 
     let is_handshake = head.method == Method::GET
         && !has_body
         && has_token(headers, &CONNECTION, "upgrade")
-        && has_token(headers, &UPGRADE, "websocket");
+        && wants_websocket(headers);
     let host = host(&head.uri, head.version, headers)?;
     if head.method == Method::CONNECT {
         return Err("CONNECT is not supported");
@@ -139,6 +139,11 @@ pub fn prepare_response(
     }
     head.version = Version::HTTP_11;
     Ok(())
+}
+
+/// Returns whether a request asks for a WebSocket. Java's client offers `h2c` with every request.
+pub fn wants_websocket(headers: &HeaderMap) -> bool {
+    has_token(headers, &UPGRADE, "websocket")
 }
 
 /// Returns whether a request is for server-sent events, as from a browser's `EventSource`.

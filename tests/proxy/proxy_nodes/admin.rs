@@ -9,6 +9,7 @@ use ringpost_testkit::{KillOnDrop, TIMEOUT, http, scaled, skipped, wait_until};
 use serde_json::{Value, json};
 
 use crate::proxies::{API_KEY, Proxies, holder, status_cell};
+use crate::reuse::deliver;
 
 #[test]
 fn a_full_api_key_reaches_the_app_of_a_key_or_all_apps() {
@@ -251,4 +252,22 @@ fn a_loopback_peer_address_with_a_remote_seed_is_a_configuration_error() {
     }
     assert_eq!(check(&[remote, "--advertise-peer=192.0.2.2:2"]), Ok(()));
     assert_eq!(check(&["--seeds=127.0.0.2:2,localhost:2"]), Ok(()));
+}
+
+#[test]
+fn the_handshake_rate_limits_neither_the_app_nor_offers_of_h2c() {
+    let flags = [
+        "--exempt-networks=192.0.2.0/24",
+        "--handshake-rate=1",
+        "--handshake-burst=2",
+    ];
+    let mut proxies = Proxies::reserve(1, &flags);
+    proxies.cluster.nodes[0].seeds.clear();
+    let proxies = proxies.started();
+    let mut client = proxies.connect(0);
+    for _ in 0..50 {
+        assert_eq!(deliver(&proxies, 0, "key"), "n1");
+        let response = client.get("/", "Connection: Upgrade\r\nUpgrade: h2c\r\n");
+        assert_eq!(response.body, "n1");
+    }
 }
