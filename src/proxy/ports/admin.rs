@@ -43,6 +43,7 @@ pub struct AdminPort {
 }
 
 impl AdminPort {
+    /// Responds to a request that [`Self::authorize`] has accepted.
     pub async fn handle(
         &self,
         node: &Arc<Forwarder>,
@@ -50,7 +51,6 @@ impl AdminPort {
         sender: Sender,
         exchange: &mut Exchange<'_>,
     ) -> Result<Reply, Error> {
-        self.authorize(node, &request, sender)?;
         let uri = request.uri().clone();
         let segments: Vec<_> = uri.path().splitn(4, '/').skip(1).collect();
         match segments[..] {
@@ -84,7 +84,7 @@ impl AdminPort {
         }
     }
 
-    fn authorize<B>(
+    pub fn authorize<B>(
         &self,
         node: &Forwarder,
         request: &Request<B>,

@@ -12,9 +12,10 @@ use ringpost_base::limits::admission::{Admission, AdmissionVerdict, Limit};
 use ringpost_base::tls;
 use ringpost_base::util::forwarded;
 use ringpost_base::util::lock::locked;
-use ringpost_base::util::networks::is_in;
+use ringpost_base::util::networks::{address_key, is_in};
 use ringpost_net::credentials::{ServerTls, speaks_plain_http};
 use ringpost_net::listen::accept::accept_all;
+use ringpost_net::listen::pre_auth::{Reservation, SharedPreAuthBudget};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -33,10 +34,6 @@ use crate::socket::configure_client;
 
 /// Maximum number of header lines in a request. This is hyper's default.
 pub const HEADERS_MAX: usize = 100;
-/// The admin port counts its own connections, so that clients cannot lock out the app or the probes. The
-/// app needs a connection for each message in flight, and they pile up while an owner is replaced.
-const ADMIN_CONNECTIONS_MAX: usize = 16 * 1024;
-const ADMIN_CONNECTIONS_PER_ADDRESS_MAX: usize = 1024;
 
 pub enum Port {
     Client(ClientPort),
@@ -48,6 +45,9 @@ pub struct Listener {
     port: Port,
     tls: Option<ServerTls>,
     admission: Mutex<Admission>,
+    /// The admin port's connections from other machines that have made no authorized call. When
+    /// there are too many, the oldest is closed.
+    strangers: SharedPreAuthBudget,
     started_at: Instant,
 }
 
@@ -55,8 +55,9 @@ impl Listener {
     pub fn new(node: Arc<Forwarder>, port: Port, tls: Option<ServerTls>) -> Arc<Self> {
         let mut config = node.config.node.clone();
         if let Port::Admin(_) = port {
-            config.connections.connections_max = ADMIN_CONNECTIONS_MAX;
-            config.connections.connections_per_address_max = ADMIN_CONNECTIONS_PER_ADDRESS_MAX;
+            // Rejecting the newest connection would let strangers lock out everyone else.
+            config.connections.connections_max = usize::MAX;
+            config.connections.connections_per_address_max = usize::MAX;
             // `--exempt-networks` replaces its default, but the app must never be limited.
             let loopback = ["127.0.0.0/8", "::1/128"].map(|it| it.parse().expect("it is valid"));
             config
@@ -64,7 +65,9 @@ impl Listener {
                 .exempt_networks
                 .extend_from_slice(&loopback);
         }
+        let spare = node.capacity.spare;
         Arc::new(Self {
+            strangers: SharedPreAuthBudget::new(spare, spare / 2),
             node,
             port,
             tls,
@@ -82,7 +85,13 @@ impl Listener {
             &stop,
             |tcp, remote| {
                 if let Some(connection) = Connection::admit(&self, &tcp, remote.ip()) {
-                    node.tasks.spawn(connection.serve(tcp));
+                    match connection.stranger.as_ref().map(|it| it.evicted.clone()) {
+                        None => node.tasks.spawn(connection.serve(tcp)),
+                        Some(evicted) => {
+                            let serving = Box::pin(connection.serve(tcp));
+                            node.tasks.spawn(evicted.run_until_cancelled_owned(serving));
+                        }
+                    }
                 }
             },
         )
@@ -137,6 +146,7 @@ struct Connection {
     id: u64,
     /// Set once a trusted proxy's connection has become one client's WebSocket.
     websocket: OnceLock<Forwarded>,
+    stranger: Option<Reservation>,
     _counted: capacity::Incoming,
 }
 
@@ -167,18 +177,25 @@ impl Connection {
             AdmissionVerdict::Dropped(limit) => return refuse(listener.over_limit(limit)),
         }
         let is_loopback = |ip: IpAddr| ip.to_canonical().is_loopback();
+        let is_on_loopback =
+            is_loopback(ip) && tcp.local_addr().is_ok_and(|own| is_loopback(own.ip()));
+        let stranger = (!listener.is_for_clients() && !is_on_loopback).then(|| {
+            let reservation = listener.strangers.reserve(Some(address_key(ip)));
+            reservation.resize(1);
+            reservation
+        });
         let connection = Self {
             listener: Arc::clone(listener),
             sender: Sender {
                 ip,
                 is_trusted: is_in(&node.config.node.trusted_proxies, ip),
                 has_tls,
-                is_on_loopback: is_loopback(ip)
-                    && tcp.local_addr().is_ok_and(|own| is_loopback(own.ip())),
+                is_on_loopback,
             },
             verdict,
             id: rand::random(),
             websocket: OnceLock::new(),
+            stranger,
             _counted: node.capacity.count_incoming(),
         };
         connection.count(0, 1);
@@ -283,7 +300,14 @@ impl Handler for Connection {
                     let origin = self.origin(client);
                     port.handle(node, request, sender, origin, exchange).await
                 }
-                Port::Admin(port) => port.handle(node, request, sender, exchange).await,
+                Port::Admin(port) => {
+                    port.authorize(node, &request, sender)?;
+                    // Anyone may be allowed to read the metrics.
+                    if request.uri().path() != "/metrics" {
+                        self.stranger.iter().for_each(Reservation::release);
+                    }
+                    port.handle(node, request, sender, exchange).await
+                }
             }?;
             match forwarded {
                 None => {}

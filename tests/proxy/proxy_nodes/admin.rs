@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 
 use crate::proxies::{API_KEY, Proxies, holder, status_cell};
 use crate::reuse::deliver;
+use crate::wire::Wire;
 
 #[test]
 fn a_full_api_key_reaches_the_app_of_a_key_or_all_apps() {
@@ -183,6 +184,24 @@ fn without_api_keys_other_machines_get_only_probes_and_metrics() {
         assert_eq!(get(remote, target, "127.0.0.1"), 403, "{target}");
     }
     assert_eq!(proxies.requests().len(), 2 * 3);
+
+    // Idle strangers displace each other, and lock nobody out.
+    let mut app = Wire::connect(loopback);
+    let deliver = |app: &mut Wire| {
+        app.send("GET /v1/keys/a/ HTTP/1.1\r\nHost: localhost\r\n\r\n");
+        assert_eq!(app.response().status(), 200);
+    };
+    deliver(&mut app);
+    let mut strangers = [(); 300].map(|()| {
+        let mut stranger = Wire::connect(remote);
+        assert_eq!(stranger.get("/readyz", "").status(), 200);
+        stranger
+    });
+    // Its idle timeout would close it too, but much later.
+    let oldest = strangers[0].0.get_ref();
+    oldest.set_read_timeout(Some(TIMEOUT)).unwrap();
+    strangers[0].expect_end();
+    deliver(&mut app);
 }
 
 #[test]
