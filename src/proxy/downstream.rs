@@ -23,17 +23,18 @@ use hyper::http::request::Parts;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use ringpost_base::id::NodeId;
 use ringpost_base::util::lock::{POISONED, locked};
 use tokio::io::AsyncWriteExt as _;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::error::Error;
+use crate::error::{Cause, Error};
 use crate::error_log::Summary;
 use crate::forward::{Forwarder, Reply};
 use crate::rules::headers::{CLOSE, KEY, encode_key, wants_event_stream, wants_websocket};
 use crate::rules::reuse::{Origin, Usage};
-use crate::rules::target::{Key, is_stopping};
+use crate::rules::target::{Key, is_stopping, owner};
 use crate::socket::{BUFFER_BYTES, Lent, Socket};
 use crate::tunnel::{GRACE, Tunnel, Upgraded};
 
@@ -41,6 +42,8 @@ use crate::tunnel::{GRACE, Tunnel, Upgraded};
 const KEEP_ALIVE: Duration = Duration::from_secs(75);
 /// How often to look for a connection that is stuck in a way that wakes nobody.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// A client that leaves sooner has probably just changed its mind, which is not worth a log line.
+const LONG_WAIT: Duration = Duration::from_secs(2);
 
 /// Responds to the requests of one connection. It is dropped when that connection closes.
 pub trait Handler: Send + Sync {
@@ -77,18 +80,60 @@ impl Exchange<'_> {
         head.headers
             .extend(self.summary.key.clone().map(|it| (KEY, it)));
         let key = key.map(|key| Key::new(&node.cluster.view(), key));
-        let started = Instant::now();
+        let mut wait = Wait {
+            node,
+            summary: &self.summary,
+            key,
+            started: Instant::now(),
+            sent_to: None,
+            is_over: false,
+        };
         let usage = Usage::of(&head.method, &head.headers, origin);
         let result = match node.route(key, usage).await {
             Ok(route) => {
+                wait.sent_to = Some(node.destination(&route.lease).clone());
                 let request = Request::from_parts(head, body.boxed());
                 node.send(route, request, &self.summary, self.reset).await
             }
             Err(error) => Err(error),
         };
-        let durations = &node.cluster.metrics.request_durations;
-        durations.record(started.elapsed());
+        wait.is_over = true;
         result
+    }
+}
+
+/// A client's wait for a response. It is recorded on drop, which also happens if the client leaves.
+struct Wait<'a> {
+    node: &'a Forwarder,
+    summary: &'a Summary,
+    key: Option<Key>,
+    started: Instant,
+    sent_to: Option<NodeId>,
+    is_over: bool,
+}
+
+impl Drop for Wait<'_> {
+    fn drop(&mut self) {
+        let (cluster, waited) = (&self.node.cluster, self.started.elapsed());
+        cluster.metrics.request_durations.record(waited);
+        if self.is_over || waited < LONG_WAIT {
+            return;
+        }
+        let view = cluster.view();
+        let (target, awaited) = if let Some(node) = &self.sent_to {
+            (node, "its app to respond")
+        } else {
+            let owner = self
+                .key
+                .and_then(|key| owner(&view, view.partitions.at(key.0)));
+            (
+                owner.map_or(&view.me, |it| &it.id),
+                "an app to accept the request",
+            )
+        };
+        let reason = format!("the client gave up after waiting {waited:.1?} for {awaited}");
+        let error = Error::Abandoned(Cause::new(target, reason));
+        self.node.errors.record(self.summary, &error);
     }
 }
 

@@ -59,6 +59,9 @@ pub enum Error {
     /// The client already has the app's status, so its connection is reset instead.
     #[error("the response broke off")]
     Truncated(Cause),
+    /// Nobody is left to get a response, so this is only logged.
+    #[error("the client gave up")]
+    Abandoned(Cause),
 }
 
 /// What went wrong, and on the way to which node's app.
@@ -105,14 +108,17 @@ impl Error {
             Self::AddressOverLimit | Self::AddressOverRate => StatusCode::TOO_MANY_REQUESTS,
             Self::NodeFull | Self::Unavailable(_) => StatusCode::SERVICE_UNAVAILABLE,
             Self::Failed(..) | Self::Truncated(_) => StatusCode::BAD_GATEWAY,
+            // As in nginx's log.
+            Self::Abandoned(_) => StatusCode::from_u16(499).expect("it has three digits"),
         }
     }
 
     pub fn cause(&self) -> Option<&Cause> {
         match self {
-            Self::Unavailable(cause) | Self::Failed(_, cause) | Self::Truncated(cause) => {
-                Some(cause)
-            }
+            Self::Unavailable(cause)
+            | Self::Failed(_, cause)
+            | Self::Truncated(cause)
+            | Self::Abandoned(cause) => Some(cause),
             _ => None,
         }
     }

@@ -352,7 +352,7 @@ impl Forwarder {
     }
 
     /// Returns the node whose app a lease leads to.
-    fn destination<'a>(&'a self, lease: &'a Lease) -> &'a NodeId {
+    pub fn destination<'a>(&'a self, lease: &'a Lease) -> &'a NodeId {
         let peer = lease.peer.as_ref().map(|peer| &peer.node);
         peer.unwrap_or(&self.cluster.me)
     }

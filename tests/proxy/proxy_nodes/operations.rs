@@ -8,7 +8,7 @@ use ringpost_testkit::{Node, Signal, http, repository_root};
 use serde_json::{Value, json};
 
 use crate::files::write;
-use crate::proxies::{API_KEY, Case, JSON_LOG, Proxies, assert_logged, log_lines};
+use crate::proxies::{API_KEY, Case, JSON_LOG, Proxies, SECOND, assert_logged, log_lines};
 
 const JSON: (&str, &str) = ("Content-Type", "application/json");
 /// Has several keys, so it gets 400.
@@ -17,8 +17,9 @@ const INVALID: &str = "?room=1&room=2&token=secret";
 /// The other cases run while the first waits 10 s for its 503.
 #[test]
 fn a_node_explains_every_error() {
-    let cases: [(usize, Case); 5] = [
+    let cases: [(usize, Case); 6] = [
         (2, a_503_names_the_app_that_is_gone),
+        (2, a_client_that_gives_up_leaves_a_trace),
         (2, a_flood_of_400s_hides_no_502),
         (2, the_admin_port_logs_its_errors),
         (2, the_log_filter_changes_on_all_nodes_or_on_one),
@@ -57,6 +58,24 @@ fn a_503_names_the_app_that_is_gone(proxies: Proxies) {
         proxies.node(0).metric("ringpost_proxy_unavailable_total"),
         2
     );
+}
+
+fn a_client_that_gives_up_leaves_a_trace(proxies: Proxies) {
+    let proxies = proxies.started();
+    let (n1, key) = (proxies.node(0), proxies.key_of(1));
+    let (hasty, mut app) = proxies.manual((0, &key, 1), "DELETE", "");
+    drop(hasty);
+    app.expect_end();
+    let (mut patient, _app) = proxies.manual((0, &key, 1), "GET", "");
+    let socket = patient.0.get_ref();
+    socket
+        .set_read_timeout(Some(2 * SECOND + SECOND / 10))
+        .unwrap();
+    assert!(patient.head().is_err());
+    drop(patient);
+    let fields = warning(&proxies, 499, "/manual", &key, "n2");
+    assert_logged(n1, &fields, "for its app to respond");
+    assert_eq!(n1.metric("ringpost_proxy_request_seconds_count"), 2);
 }
 
 fn a_flood_of_400s_hides_no_502(proxies: Proxies) {
