@@ -37,11 +37,11 @@ pub struct App {
 }
 
 impl App {
-    pub fn new(address: AppAddress) -> Self {
+    pub fn new(address: AppAddress, idle_max: usize) -> Self {
         Self {
             address,
             resolved: Mutex::default(),
-            pool: Mutex::new(Pool::new(IDLE_TIMEOUT)),
+            pool: Mutex::new(Pool::new(IDLE_TIMEOUT, idle_max)),
         }
     }
 

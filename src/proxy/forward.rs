@@ -298,8 +298,8 @@ impl Forwarder {
         let is_early = unsent.is_some_and(|it| Arc::strong_count(&it) > 1);
         let reuse = match lease.peer {
             Some(_) if is_early => Reuse::Nobody,
-            // Both ends of a connection between nodes are ours.
-            Some(_) => Reuse::Anyone,
+            // Both ends of a connection between nodes are ours, so `keep` lets anyone use it.
+            Some(_) => Reuse::SameAddress,
             None => reuse.after_response(response.status(), response.headers(), is_early),
         };
         let mut upgraded = None;
@@ -445,7 +445,11 @@ impl Forwarder {
         match (peer, usage, reuse) {
             (_, _, Reuse::Nobody) | (_, Usage::Stream, _) => {}
             (Some(peer), ..) => self.peers.keep(peer, upstream),
-            (None, _, Reuse::Anyone) => self.app.keep(upstream),
+            (None, Usage::Request(origin), Reuse::SameAddress) => {
+                // A connection that has carried a body stays with its origin.
+                upstream.reserved_for.get_or_insert(origin.any_connection());
+                self.app.keep(upstream);
+            }
             (None, Usage::Request(origin), Reuse::SameOrigin) => {
                 upstream.reserved_for = Some(origin);
                 self.app.keep(upstream);

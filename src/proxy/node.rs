@@ -126,10 +126,11 @@ impl ProxyNode {
         let supervisor = Arc::new(Supervisor::new(id.clone(), metrics, halt));
         let tasks = Tasks::supervised(&supervisor);
         let app_needs_ports = matches!(config.upstream, AppAddress::Tcp(_));
+        let capacity = Capacity::new(open_files_max(), local_ports::count(), app_needs_ports);
         let forwarder = Arc::new(Forwarder {
             errors: ErrorLog::new(id, Arc::clone(&cluster.metrics)),
-            app: App::new(config.upstream.clone()),
-            capacity: Capacity::new(open_files_max(), local_ports::count(), app_needs_ports),
+            app: App::new(config.upstream.clone(), capacity.spare),
+            capacity,
             config,
             cluster,
             peers: Arc::new(Peers::new(Arc::clone(&gate))),

@@ -12,9 +12,11 @@
 //! | `ASK /`, with a question about holds | 200 with its answer, or nil |
 //! | `SURVEY /`, with an operator's survey | 200 with a report |
 //!
-//! An offer's query is the request's origin, unless it is for a stream. Bodies are in `MessagePack`.
+//! An offer's query is the request's origin, as `[ADDRESS],[CONNECTION]`, unless it is for a stream.
+//! Bodies are in `MessagePack`.
 
 use std::collections::HashMap;
+use std::fmt::Write as _;
 use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -43,6 +45,8 @@ use crate::upstream::{Pool, Upstream};
 /// How long an unused connection to a peer is kept. A new one costs two more round trips and a TLS
 /// handshake. The peer closes it after 75 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum number of idle connections to one peer.
+const IDLE_MAX: usize = 256;
 const SWEEP_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum number of new connections in progress to one peer. Further requests wait. A peer evicts
 /// unfinished handshakes beyond a few hundred, which a wave of reconnecting clients would exceed.
@@ -86,7 +90,7 @@ impl Call {
                 };
                 match offer.usage {
                     Usage::Stream => ("OFFER", path),
-                    Usage::Request(Origin(origin)) => ("OFFER", format!("{path}?{origin}")),
+                    Usage::Request(origin) => ("OFFER", with_origin(path, origin)),
                 }
             }
             Self::Locate(key, referrer) => ("LOCATE", of_key(*key, referrer)),
@@ -113,7 +117,7 @@ impl Call {
             _ => return None,
         };
         let usage = match request.uri().query() {
-            Some(origin) => Usage::Request(Origin(origin.parse().ok()?)),
+            Some(origin) => Usage::Request(parse_origin(origin)?),
             None => Usage::Stream,
         };
         Some(Self::Offer(Offer {
@@ -122,6 +126,24 @@ impl Call {
             usage,
         }))
     }
+}
+
+fn with_origin(mut path: String, origin: Origin) -> String {
+    // Enough for an IPv6 address and a `u64`. Writing to a string cannot fail.
+    path.reserve(64);
+    path.push('?');
+    let _ = origin.address.map(|it| write!(path, "{it}"));
+    path.push(',');
+    let _ = origin.connection.map(|it| write!(path, "{it}"));
+    path
+}
+
+fn parse_origin(query: &str) -> Option<Origin> {
+    let (address, connection) = query.split_once(',')?;
+    Some(Origin {
+        address: address.parse().ok(),
+        connection: connection.parse().ok(),
+    })
 }
 
 /// Returns the response to an offer or a lookup.
@@ -256,7 +278,7 @@ impl Peers {
 
     fn with<R>(&self, id: PeerId, f: impl FnOnce(&mut Peer) -> R) -> R {
         f(locked(&self.peers).entry(id).or_insert_with(|| Peer {
-            idle: Pool::new(IDLE_TIMEOUT),
+            idle: Pool::new(IDLE_TIMEOUT, IDLE_MAX),
             dials: Arc::new(Semaphore::new(DIALS_MAX)),
         }))
     }

@@ -16,14 +16,10 @@ use crate::rules::reuse::Origin;
 use crate::socket::{BUFFER_BYTES, IgnoreWriteErrors, Socket};
 use crate::tunnel::Upgraded;
 
-/// Maximum number of idle connections to one destination. Beyond that, the oldest is closed. They
-/// must fit in the ports that [`capacity`](crate::capacity) keeps free.
-const IDLE_MAX: usize = 256;
-
 /// An HTTP/1.1 client connection, which closes when it is dropped.
 pub struct Upstream {
     sender: http1::SendRequest<Body>,
-    /// Set once only this origin may use the connection.
+    /// Who may use an idle connection to the app. Anyone may use one to a peer.
     pub reserved_for: Option<Origin>,
     pub opened_at: Instant,
     _driver: AbortOnDropHandle<hyper::Result<()>>,
@@ -85,29 +81,36 @@ pub struct Pool {
     /// Oldest first, with the time at which each expires.
     idle: VecDeque<(Instant, Upstream)>,
     idle_timeout: Duration,
+    /// Beyond this many, the oldest is closed.
+    idle_max: usize,
 }
 
 impl Pool {
-    pub fn new(idle_timeout: Duration) -> Self {
+    pub fn new(idle_timeout: Duration, idle_max: usize) -> Self {
         let idle = VecDeque::new();
-        Self { idle, idle_timeout }
+        Self {
+            idle,
+            idle_timeout,
+            idle_max,
+        }
     }
 
     pub fn put(&mut self, upstream: Upstream) {
-        if self.idle.len() >= IDLE_MAX {
+        if self.idle.len() >= self.idle_max {
             self.idle.pop_front();
         }
         let expires_at = Instant::now() + self.idle_timeout;
         self.idle.push_back((expires_at, upstream));
     }
 
-    /// Takes an open connection that is reserved for `origin`, or else one that is not reserved. It
+    /// Takes an open connection that is reserved for `origin`, or else for its address. It
     /// is the most recently used, which lets the surplus expire.
     pub fn take(&mut self, origin: Option<Origin>) -> Option<Upstream> {
         self.expire();
         loop {
             let find = |origin| self.idle.iter().rposition(|it| it.1.reserved_for == origin);
-            let (_, upstream) = self.idle.remove(find(origin).or_else(|| find(None))?)?;
+            let index = find(origin).or_else(|| find(origin.map(Origin::any_connection)))?;
+            let (_, upstream) = self.idle.remove(index)?;
             if !upstream.sender.is_closed() {
                 return Some(upstream);
             }

@@ -32,7 +32,7 @@ impl ClientPort {
     ) -> Result<Reply, Error> {
         let (mut head, body) = request.into_parts();
         let origin = if is_last_request(&head) {
-            Origin::LAST
+            origin.any_connection()
         } else {
             origin
         };

@@ -19,7 +19,6 @@ use ringpost_net::listen::pre_auth::{Reservation, SharedPreAuthBudget};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
-use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::admin::AdminPort;
 use super::client::ClientPort;
@@ -237,14 +236,6 @@ impl Connection {
         }
     }
 
-    /// Tells apart the clients that share a trusted proxy's connection.
-    fn origin(&self, client: IpAddr) -> Origin {
-        Origin(match client {
-            IpAddr::V4(ip) => xxh3_64_with_seed(&ip.octets(), self.id),
-            IpAddr::V6(ip) => xxh3_64_with_seed(&ip.octets(), self.id),
-        })
-    }
-
     /// Applies the limits to a request from `client`, who may be behind a trusted proxy.
     fn admit_request<B>(
         &self,
@@ -297,7 +288,10 @@ impl Handler for Connection {
             }
             let mut reply = match port {
                 Port::Client(port) => {
-                    let origin = self.origin(client);
+                    let origin = Origin {
+                        address: Some(client.to_canonical()),
+                        connection: Some(self.id),
+                    };
                     port.handle(node, request, sender, origin, exchange).await
                 }
                 Port::Admin(port) => {

@@ -5,20 +5,36 @@
 //! hyper closes a connection with an incomplete exchange, or with surplus bytes that have arrived.
 //! These rules cover what it cannot see.
 
+use std::net::IpAddr;
+
 use hyper::header::{AUTHORIZATION, CONTENT_LENGTH, TRANSFER_ENCODING, UPGRADE};
 use hyper::{HeaderMap, Method, StatusCode};
 
 use super::headers::wants_event_stream;
 
-/// Stands for one client on one incoming connection.
+/// Who sends a request, or whom a connection to the app is reserved for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Origin(pub u64);
+pub struct Origin {
+    /// The client's address, as any trusted proxy reports it.
+    pub address: Option<IpAddr>,
+    /// The ID of its incoming connection, which tells apart the clients that share an address.
+    /// `None` if that connection ends with this request.
+    pub connection: Option<u64>,
+}
 
 impl Origin {
     /// All requests on admin ports, which come from the app itself.
-    pub const APP: Self = Self(0);
-    /// Any client whose connection ends with this request.
-    pub const LAST: Self = Self(1);
+    pub const APP: Self = Self {
+        address: None,
+        connection: Some(0),
+    };
+
+    /// Stands for any connection from the same address.
+    #[must_use]
+    pub fn any_connection(self) -> Self {
+        let connection = None;
+        Self { connection, ..self }
+    }
 }
 
 /// What kind of connection a request needs.
@@ -43,7 +59,8 @@ impl Usage {
 /// Who may use a connection next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reuse {
-    Anyone,
+    /// The app may yet send a second response, which must not reach a stranger.
+    SameAddress,
     /// The app may have ignored the request's body, and nothing would tell us. So whoever chose
     /// those bytes can confuse only their own requests.
     SameOrigin,
@@ -58,8 +75,10 @@ impl Reuse {
             Usage::Stream => Self::Nobody,
             // Many apps respond to HEAD with a body, and ignore the body of a GET.
             _ if method == Method::HEAD || authenticates_connection(headers) => Self::Nobody,
-            _ if !has_body(headers) => Self::Anyone,
-            Usage::Request(origin) if expects_body && origin != Origin::LAST => Self::SameOrigin,
+            _ if !has_body(headers) => Self::SameAddress,
+            Usage::Request(origin) if expects_body && origin.connection.is_some() => {
+                Self::SameOrigin
+            }
             Usage::Request(_) => Self::Nobody,
         }
     }
@@ -108,14 +127,14 @@ mod tests {
 
     fn after(method: &str, lines: &[&str]) -> Reuse {
         let (method, headers) = (method.parse().unwrap(), headers(lines));
-        let usage = Usage::of(&method, &headers, Origin(7));
+        let usage = Usage::of(&method, &headers, Origin::APP);
         Reuse::after_request(usage, &method, &headers)
     }
 
     #[test]
-    fn only_a_request_without_a_body_leaves_its_connection_to_other_clients() {
-        assert_eq!(after("GET", &[]), Reuse::Anyone);
-        assert_eq!(after("POST", &["content-length: 0"]), Reuse::Anyone);
+    fn only_a_request_without_a_body_leaves_its_connection_to_others_at_its_address() {
+        assert_eq!(after("GET", &[]), Reuse::SameAddress);
+        assert_eq!(after("POST", &["content-length: 0"]), Reuse::SameAddress);
         assert_eq!(after("POST", &["content-length: 1"]), Reuse::SameOrigin);
         assert_eq!(
             after("PUT", &["transfer-encoding: chunked"]),
@@ -133,12 +152,18 @@ mod tests {
             let status = StatusCode::from_u16(status).unwrap();
             reuse.after_response(status, &headers(lines), is_early)
         };
-        assert_eq!(after(Reuse::Anyone, 404, &[], false), Reuse::Anyone);
+        assert_eq!(
+            after(Reuse::SameAddress, 404, &[], false),
+            Reuse::SameAddress
+        );
         assert_eq!(after(Reuse::SameOrigin, 204, &[], false), Reuse::SameOrigin);
         assert_eq!(after(Reuse::SameOrigin, 200, &[], true), Reuse::Nobody);
         assert_eq!(after(Reuse::SameOrigin, 401, &[], false), Reuse::Nobody);
-        assert_eq!(after(Reuse::Anyone, 500, &[], false), Reuse::Nobody);
+        assert_eq!(after(Reuse::SameAddress, 500, &[], false), Reuse::Nobody);
         let with_body = ["content-length: 2"];
-        assert_eq!(after(Reuse::Anyone, 304, &with_body, false), Reuse::Nobody);
+        assert_eq!(
+            after(Reuse::SameAddress, 304, &with_body, false),
+            Reuse::Nobody
+        );
     }
 }

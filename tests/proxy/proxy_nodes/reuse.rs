@@ -24,11 +24,12 @@ use crate::wire::{EVENTS, OK, UPGRADE, Wire};
 /// The other cases run while the first waits 5 s for its keys to be released.
 #[test]
 fn connections_are_reused_only_when_that_is_safe_and_never_run_out() {
-    let cases: [(usize, Case); 6] = [
+    let cases: [(usize, Case); 7] = [
         (2, the_app_can_listen_on_a_unix_socket),
         (2, many_requests_need_few_connections),
         (2, an_unclean_exchange_is_the_last_on_its_connection),
         (2, a_connection_that_carried_a_body_serves_no_other_client),
+        (2, a_connection_serves_only_one_address),
         (
             2,
             either_side_may_close_an_idle_connection_and_no_request_is_repeated,
@@ -243,6 +244,32 @@ fn a_connection_that_carried_a_body_serves_no_other_client(mut proxies: Proxies)
             senders.insert(request.connection, client);
         }
     }
+}
+
+fn a_connection_serves_only_one_address(mut proxies: Proxies) {
+    proxies.cluster = proxies.cluster.with(&["--trusted-proxies=127.0.0.0/8"]);
+    let proxies = proxies.started();
+    let key = proxies.key_of(1);
+    for entry in [0, 1].repeat(10) {
+        for ip in ["203.0.113.1", "203.0.113.2", "2001:db8::1", "2001:db8::2"] {
+            let headers = format!("Client: {ip}\r\nX-Forwarded-For: {ip}\r\n");
+            let response = proxies
+                .connect(entry)
+                .get(&format!("/?room={key}"), &headers);
+            assert_eq!(response.body, "n2");
+        }
+        assert_eq!(deliver(&proxies, entry, &key), "n2");
+    }
+    let mut clients = BTreeMap::new();
+    for request in proxies.requests() {
+        let client = request.header("client");
+        let first = clients.entry(request.connection).or_insert(client.clone());
+        assert_eq!(*first, client);
+    }
+    assert!(
+        clients.len() <= 25,
+        "each address reuses its own: {clients:?}"
+    );
 }
 
 fn either_side_may_close_an_idle_connection_and_no_request_is_repeated(proxies: Proxies) {
