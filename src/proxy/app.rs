@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::config::AppAddress;
 use crate::error::full;
-use crate::rules::reuse::Usage;
+use crate::rules::reuse::{Suspension, Usage};
 use crate::socket::{Socket, connect_tcp, connect_unix, is_exhaustion};
 use crate::upstream::{Pool, Upstream, discard};
 
@@ -33,7 +33,8 @@ pub struct App {
     pub address: AppAddress,
     /// What its name resolved to at the last check, starting with the address that last worked.
     resolved: Mutex<Arc<[SocketAddr]>>,
-    pool: Mutex<Pool>,
+    idle: Mutex<(Pool, Suspension)>,
+    started_at: Instant,
 }
 
 impl App {
@@ -41,19 +42,36 @@ impl App {
         Self {
             address,
             resolved: Mutex::default(),
-            pool: Mutex::new(Pool::new(IDLE_TIMEOUT, idle_max)),
+            idle: Mutex::new((Pool::new(IDLE_TIMEOUT, idle_max), Suspension::default())),
+            started_at: Instant::now(),
         }
     }
 
     /// Returns an idle connection if `usage` allows one, and otherwise a new one.
     pub async fn connection(&self, usage: Usage) -> io::Result<Upstream> {
-        if let Usage::Request(origin) = usage
-            && let Some(upstream) = locked(&self.pool).take(Some(origin))
-        {
-            return Ok(upstream);
-        }
+        let is_single_use = {
+            let (pool, suspension) = &mut *locked(&self.idle);
+            if let Usage::Request(origin) = usage
+                && !suspension.is_active()
+                && let Some(upstream) = pool.take(Some(origin), |it| self.retire(it, suspension))
+                && !suspension.is_active()
+            {
+                return Ok(upstream);
+            }
+            suspension.is_active()
+                && !(pool.is_empty() && suspension.is_trial_due(self.started_at.elapsed()))
+        };
         // This is rare, and would otherwise enlarge every request's future.
-        Box::pin(self.connect()).await
+        let mut upstream = Box::pin(self.connect()).await?;
+        upstream.is_single_use = is_single_use;
+        Ok(upstream)
+    }
+
+    fn retire(&self, upstream: Upstream, suspension: &mut Suspension) {
+        // This needs no throttle, because a suspension lasts for 10 s or more.
+        if let Some(cause) = suspension.observe(upstream.retire(), self.started_at.elapsed()) {
+            tracing::warn!(app = %self.address, cause, "not reusing connections to the app for now");
+        }
     }
 
     pub async fn connect(&self) -> io::Result<Upstream> {
@@ -97,17 +115,21 @@ impl App {
         Ok(())
     }
 
-    /// Keeps a connection whose exchange is complete for the next request.
+    /// Keeps a connection whose exchange is complete for the next request. If it has closed,
+    /// that counts against the app.
     pub fn keep(&self, upstream: Upstream) {
         if upstream.opened_at.elapsed() < LIFETIME {
-            locked(&self.pool).put(upstream);
+            locked(&self.idle).0.put(upstream);
         }
     }
 
     /// Closes idle connections. Never returns.
     pub async fn expire(&self) {
         loop {
-            let next = locked(&self.pool).expire();
+            let next = {
+                let (pool, suspension) = &mut *locked(&self.idle);
+                pool.expire(|it| self.retire(it, suspension))
+            };
             sleep_until(next.unwrap_or_else(|| Instant::now() + IDLE_TIMEOUT)).await;
         }
     }

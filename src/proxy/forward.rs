@@ -34,7 +34,9 @@ use crate::error_log::{ErrorLog, Summary};
 use crate::holder::Hold;
 use crate::lease::Lease;
 use crate::peers::{Call, Offer, Peers};
-use crate::rules::headers::{CLOSE, has_event_stream, prepare_response, wants_event_stream};
+use crate::rules::headers::{
+    CLOSE, has_event_stream, is_last_message, prepare_response, wants_event_stream,
+};
 use crate::rules::reuse::{Reuse, Usage, has_body};
 use crate::rules::search::Search;
 use crate::rules::target::{Key, Refusal, Target, any_members, is_gone, is_in_ring, is_stopping};
@@ -269,7 +271,11 @@ impl Forwarder {
         let (method, headers) = (request.method(), request.headers());
         let is_handshake = headers.contains_key(UPGRADE);
         let wants_events = wants_event_stream(method, headers);
-        let reuse = Reuse::after_request(route.usage, method, headers);
+        let reuse = if route.upstream.is_single_use {
+            Reuse::Nobody
+        } else {
+            Reuse::after_request(route.usage, method, headers)
+        };
         // hyper drops the body once it has taken all of it.
         let unsent = has_body(headers).then(Arc::<()>::default);
         if let Some(unsent) = &unsent {
@@ -300,6 +306,7 @@ impl Forwarder {
             Some(_) if is_early => Reuse::Nobody,
             // Both ends of a connection between nodes are ours, so `keep` lets anyone use it.
             Some(_) => Reuse::SameAddress,
+            None if is_last_message(response.version(), response.headers()) => Reuse::Nobody,
             None => reuse.after_response(response.status(), response.headers(), is_early),
         };
         let mut upgraded = None;
@@ -392,7 +399,8 @@ impl Forwarder {
     ) -> Body {
         // Most bodies arrive together with their head.
         let first = body.frame().now_or_never().flatten();
-        if body.is_end_stream() && route.upstream.is_ready() && !matches!(first, Some(Err(_))) {
+        let is_complete = body.is_end_stream() && !matches!(first, Some(Err(_)));
+        if is_complete && route.upstream.is_ready() {
             self.keep(route.upstream, route.lease.peer, route.usage, reuse);
             let data = first.and_then(|frame| frame.ok()?.into_data().ok());
             return full(data.unwrap_or_default());
@@ -421,7 +429,9 @@ impl Forwarder {
                     reset.cancel();
                 },
                 () = end.closed() => if reuse != Reuse::Nobody
-                    && let Ok(Ok(())) = timeout(SETTLE_TIMEOUT, upstream.ready()).await
+                    && let Ok(ready) = timeout(SETTLE_TIMEOUT, upstream.ready()).await
+                    // Otherwise, the client may have caused the close, by leaving.
+                    && (ready.is_ok() || is_complete)
                 {
                     this.keep(upstream, lease.peer, usage, reuse);
                 },

@@ -255,7 +255,7 @@ impl Peers {
         body: Bytes,
     ) -> io::Result<(Upstream, Response<Incoming>)> {
         let (idle, dials) = self.with(peer.into(), |peer| {
-            (peer.idle.take(None), Arc::clone(&peer.dials))
+            (peer.idle.take(None, drop), Arc::clone(&peer.dials))
         });
         // If the connection has broken since its last use, the peer may still be up.
         if let Some(mut upstream) = idle
@@ -288,7 +288,7 @@ impl Peers {
         loop {
             sleep(SWEEP_INTERVAL).await;
             locked(&self.peers).retain(|_, peer| {
-                peer.idle.expire().is_some() || Arc::strong_count(&peer.dials) > 1
+                peer.idle.expire(drop).is_some() || Arc::strong_count(&peer.dials) > 1
             });
         }
     }

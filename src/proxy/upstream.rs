@@ -1,9 +1,11 @@
 //! Outgoing HTTP connections, to the [app](crate::app) and to [other nodes](crate::peers).
 
 use std::collections::VecDeque;
+use std::error::Error as _;
 use std::io;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use hyper::body::Incoming;
 use hyper::client::conn::{TrySendError, http1};
 use hyper::{Request, Response};
@@ -12,7 +14,7 @@ use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::error::Body;
-use crate::rules::reuse::Origin;
+use crate::rules::reuse::{Fate, Origin};
 use crate::socket::{BUFFER_BYTES, IgnoreWriteErrors, Socket};
 use crate::tunnel::Upgraded;
 
@@ -21,8 +23,10 @@ pub struct Upstream {
     sender: http1::SendRequest<Body>,
     /// Who may use an idle connection to the app. Anyone may use one to a peer.
     pub reserved_for: Option<Origin>,
+    /// Set if the connection must not be kept after its first exchange.
+    pub is_single_use: bool,
     pub opened_at: Instant,
-    _driver: AbortOnDropHandle<hyper::Result<()>>,
+    driver: AbortOnDropHandle<hyper::Result<()>>,
 }
 
 impl Upstream {
@@ -38,8 +42,9 @@ impl Upstream {
         Ok(Self {
             sender,
             reserved_for: None,
+            is_single_use: false,
             opened_at: Instant::now(),
-            _driver: AbortOnDropHandle::new(tokio::spawn(connection.with_upgrades())),
+            driver: AbortOnDropHandle::new(tokio::spawn(connection.with_upgrades())),
         })
     }
 
@@ -64,6 +69,20 @@ impl Upstream {
         self.sender.try_send_request(request).await
     }
 
+    /// Closes an idle connection, and returns what had become of it.
+    pub fn retire(self) -> Fate {
+        if !self.sender.is_closed() {
+            return Fate::StayedOpen;
+        }
+        match self.driver.now_or_never() {
+            // hyper has no test for this error. The others of an idle connection come from I/O.
+            Some(Ok(Err(error))) if error.source().is_none() && !error.is_incomplete_message() => {
+                Fate::GotSurplus
+            }
+            _ => Fate::Closed,
+        }
+    }
+
     /// Takes the socket back from hyper, after it has returned this 101 response.
     pub async fn upgrade(response: &mut Response<Incoming>) -> hyper::Result<Upgraded> {
         let upgraded = hyper::upgrade::on(response).await?;
@@ -76,7 +95,7 @@ impl Upstream {
     }
 }
 
-/// The idle connections to one destination.
+/// The idle connections to one destination. Those that have closed or expired are passed to `retire`.
 pub struct Pool {
     /// Oldest first, with the time at which each expires.
     idle: VecDeque<(Instant, Upstream)>,
@@ -95,6 +114,10 @@ impl Pool {
         }
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.idle.is_empty()
+    }
+
     pub fn put(&mut self, upstream: Upstream) {
         if self.idle.len() >= self.idle_max {
             self.idle.pop_front();
@@ -105,8 +128,12 @@ impl Pool {
 
     /// Takes an open connection that is reserved for `origin`, or else for its address. It
     /// is the most recently used, which lets the surplus expire.
-    pub fn take(&mut self, origin: Option<Origin>) -> Option<Upstream> {
-        self.expire();
+    pub fn take(
+        &mut self,
+        origin: Option<Origin>,
+        mut retire: impl FnMut(Upstream),
+    ) -> Option<Upstream> {
+        self.expire(&mut retire);
         loop {
             let find = |origin| self.idle.iter().rposition(|it| it.1.reserved_for == origin);
             let index = find(origin).or_else(|| find(origin.map(Origin::any_connection)))?;
@@ -114,14 +141,15 @@ impl Pool {
             if !upstream.sender.is_closed() {
                 return Some(upstream);
             }
+            retire(upstream);
         }
     }
 
     /// Closes the connections that have expired, and returns when the next one will.
-    pub fn expire(&mut self) -> Option<Instant> {
+    pub fn expire(&mut self, mut retire: impl FnMut(Upstream)) -> Option<Instant> {
         let now = Instant::now();
         while self.idle.front()?.0 <= now {
-            self.idle.pop_front();
+            retire(self.idle.pop_front()?.1);
         }
         self.idle.front().map(|(expires_at, _)| *expires_at)
     }

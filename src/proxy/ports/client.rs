@@ -12,7 +12,7 @@ use ringpost_net::runtime::log_throttle::LogThrottle;
 use crate::downstream::Exchange;
 use crate::error::Error;
 use crate::forward::{Forwarder, Reply};
-use crate::rules::headers::{Sender, is_last_request, prepare_request};
+use crate::rules::headers::{Sender, is_last_message, prepare_request};
 use crate::rules::key::{self, AmbiguousKey};
 use crate::rules::reuse::Origin;
 
@@ -31,7 +31,7 @@ impl ClientPort {
         exchange: &mut Exchange<'_>,
     ) -> Result<Reply, Error> {
         let (mut head, body) = request.into_parts();
-        let origin = if is_last_request(&head) {
+        let origin = if is_last_message(head.version, &head.headers) {
             origin.any_connection()
         } else {
             origin

@@ -99,9 +99,9 @@ pub fn prepare_request(head: &mut request::Parts, sender: Sender) -> Result<(), 
     Ok(())
 }
 
-/// Returns whether a client's connection ends with this request, before it has been prepared.
-pub fn is_last_request(head: &request::Parts) -> bool {
-    head.version != Version::HTTP_11 || has_token(&head.headers, &CONNECTION, "close")
+/// Returns whether a connection ends with this request or response, before it has been prepared.
+pub fn is_last_message(version: Version, headers: &HeaderMap) -> bool {
+    version != Version::HTTP_11 || has_token(headers, &CONNECTION, "close")
 }
 
 /// Returns the value of [`KEY`] for a key.

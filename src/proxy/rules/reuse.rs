@@ -6,11 +6,18 @@
 //! These rules cover what it cannot see.
 
 use std::net::IpAddr;
+use std::time::Duration;
 
 use hyper::header::{AUTHORIZATION, CONTENT_LENGTH, TRANSFER_ENCODING, UPGRADE};
 use hyper::{HeaderMap, Method, StatusCode};
 
 use super::headers::wants_event_stream;
+
+/// How long reuse stops at least after the app has closed an idle connection. It may only have
+/// restarted.
+const PAUSE_AFTER_CLOSE: Duration = Duration::from_secs(10);
+/// The same after surplus bytes, which are a bug that will show again.
+const PAUSE_AFTER_SURPLUS: Duration = Duration::from_secs(600);
 
 /// Who sends a request, or whom a connection to the app is reserved for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -100,6 +107,54 @@ impl Reuse {
     }
 }
 
+/// What became of a connection that was kept, but not used again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Fate {
+    StayedOpen,
+    Closed,
+    GotSurplus,
+}
+
+/// Stops all reuse once the app has shown that it is unsafe.
+///
+/// Time alone does not end that, or requests would fail again after every pause. Instead, a
+/// connection is then kept on trial, unused, and must stay open for the whole idle timeout.
+#[derive(Debug, Default)]
+pub struct Suspension {
+    trial_at: Option<Duration>,
+}
+
+impl Suspension {
+    pub fn is_active(&self) -> bool {
+        self.trial_at.is_some()
+    }
+
+    pub fn is_trial_due(&self, now: Duration) -> bool {
+        self.trial_at.is_some_and(|at| at <= now)
+    }
+
+    /// Returns the reason if this starts a suspension.
+    pub fn observe(&mut self, fate: Fate, now: Duration) -> Option<&'static str> {
+        let (pause, reason) = match fate {
+            Fate::StayedOpen => {
+                self.trial_at.take_if(|at| *at <= now);
+                return None;
+            }
+            Fate::Closed => (
+                PAUSE_AFTER_CLOSE,
+                "it closed one within 1 s of a response, without `Connection: close`",
+            ),
+            Fate::GotSurplus => (
+                PAUSE_AFTER_SURPLUS,
+                "it sent bytes after the end of a response",
+            ),
+        };
+        let is_new = !self.is_active();
+        self.trial_at = self.trial_at.max(Some(now + pause));
+        is_new.then_some(reason)
+    }
+}
+
 /// Returns whether a request logs in with a scheme that lasts for the whole connection (RFC 4559).
 fn authenticates_connection(headers: &HeaderMap) -> bool {
     let value = headers.get(AUTHORIZATION).and_then(|it| it.to_str().ok());
@@ -144,6 +199,23 @@ mod tests {
         assert_eq!(after("GET", &["content-length: 1"]), Reuse::Nobody);
         assert_eq!(after("HEAD", &[]), Reuse::Nobody);
         assert_eq!(after("GET", &["upgrade: websocket"]), Reuse::Nobody);
+    }
+
+    #[test]
+    fn a_suspension_lasts_until_a_connection_stays_open_after_the_pause() {
+        let (mut suspension, at) = (Suspension::default(), Duration::from_secs);
+        let mut observe = |fate, seconds| {
+            let is_logged = suspension.observe(fate, at(seconds)).is_some();
+            (is_logged, suspension.is_active())
+        };
+        assert_eq!(observe(Fate::Closed, 0), (true, true));
+        assert_eq!(observe(Fate::StayedOpen, 1), (false, true));
+        assert_eq!(observe(Fate::Closed, 1000), (false, true));
+        assert_eq!(observe(Fate::StayedOpen, 1011), (false, false));
+        assert_eq!(observe(Fate::GotSurplus, 2000), (true, true));
+        assert_eq!(observe(Fate::Closed, 2001), (false, true));
+        assert_eq!(observe(Fate::StayedOpen, 2599), (false, true));
+        assert_eq!(observe(Fate::StayedOpen, 2600), (false, false));
     }
 
     #[test]

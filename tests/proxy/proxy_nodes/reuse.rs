@@ -39,6 +39,37 @@ fn connections_are_reused_only_when_that_is_safe_and_never_run_out() {
     Proxies::run_together(&[JSON_LOG], &cases);
 }
 
+#[test]
+fn reuse_stops_when_the_app_shows_that_it_is_unsafe() {
+    const SURPLUS: &str = "after the end of a response";
+    let proxies = Proxies::reserve(4, &[]).started();
+    let is_suspended = |node: usize| {
+        assert_eq!(proxies.connect(node).get("/", "").status(), 200);
+        proxies.apps[node].last_request().header("connection") == "close"
+    };
+    let respond = |node: usize, response: &str| {
+        let (mut client, mut app) = proxies.manual((node, "", node), "GET", "");
+        app.send(response);
+        assert_eq!(client.response().body, "ok");
+        app
+    };
+    drop(respond(0, OK));
+    respond(1, &OK.repeat(2)).expect_end();
+    respond(2, OK).send(OK);
+    drop(respond(3, &OK.replace("OK", "OK\r\nConnection: close")));
+    for (node, cause) in [(0, "it closed one"), (1, SURPLUS), (2, SURPLUS)] {
+        proxies.node(node).wait_for_log(cause);
+        assert!(is_suspended(node));
+    }
+    wait_until(scaled(2 * TIMEOUT), "a single close is forgiven", || {
+        assert!(!is_suspended(3));
+        is_suspended(0);
+        let requests = &proxies.apps[0].state().requests;
+        matches!(&requests[..], [.., a, b] if a.connection == b.connection)
+    });
+    assert!(is_suspended(1) && is_suspended(2));
+}
+
 /// Passes a TCP or Unix connection on to `address`.
 pub fn relay(incoming: impl Into<OwnedFd>, address: SocketAddr) -> io::Result<()> {
     // Reading, writing and shutting down are the same calls for both kinds of socket.
@@ -151,7 +182,7 @@ fn an_unclean_exchange_is_the_last_on_its_connection(proxies: Proxies) {
     const BODY: &str = "Content-Length: 4\r\n\r\nbody";
     const PARTIAL: &str = "HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nok";
     let nothing: Ending = |_, _| {};
-    let cases: [(&str, &str, &str, &str, Ending); 11] = [
+    let cases: [(&str, &str, &str, &str, Ending); 9] = [
         (
             "early",
             "POST",
@@ -171,8 +202,6 @@ fn an_unclean_exchange_is_the_last_on_its_connection(proxies: Proxies) {
             nothing,
         ),
         ("NTLM", "GET", "Authorization: NTLM a\r\n\r\n", OK, nothing),
-        ("surplus", "GET", "\r\n", &OK.repeat(2), nothing),
-        ("late surplus", "GET", "\r\n", OK, |_, app| app.send(OK)),
         ("truncated", "GET", "\r\n", PARTIAL, |_, app| {
             shut_down(app, Shutdown::Write);
         }),
@@ -285,14 +314,6 @@ fn either_side_may_close_an_idle_connection_and_no_request_is_repeated(proxies: 
         // gunicorn would close it after 2 s.
         let idle = start.elapsed();
         assert!((SECOND..scaled(2 * SECOND)).contains(&idle), "{idle:?}");
-
-        for _ in 0..10 {
-            let (mut client, mut app) = proxies.manual((entry, &key, 1), "GET", "");
-            app.send(OK);
-            assert_eq!(client.response().body, "ok");
-            shut_down(&app, Shutdown::Both);
-            assert_eq!(proxies.connect(entry).post(&target, "").body, "n2");
-        }
     }
 
     // Many clients repeat a request that fails on a reused connection, at least if it is a GET.
@@ -311,6 +332,15 @@ fn either_side_may_close_an_idle_connection_and_no_request_is_repeated(proxies: 
                 },
             );
         }
+    }
+
+    // This comes last, because it suspends reuse.
+    for entry in [0, 1].repeat(10) {
+        let (mut client, mut app) = proxies.manual((entry, &key, 1), "GET", "");
+        app.send(OK);
+        assert_eq!(client.response().body, "ok");
+        shut_down(&app, Shutdown::Both);
+        assert_eq!(proxies.connect(entry).post(&target, "").body, "n2");
     }
 }
 

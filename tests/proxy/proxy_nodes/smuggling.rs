@@ -141,9 +141,10 @@ fn attack(interpreter: &str, script: &str) {
         assert_eq!((response.status(), response.body), (200, target));
     };
     let attacker = |entry: usize| {
-        let variants = SMUGGLED.into_iter().flat_map(variants);
-        for (number, (method, headers, body)) in variants.enumerate() {
-            for path in ["read", "ignore", "reject", "surplus"] {
+        // The last two can make the node stop reusing connections.
+        for path in ["read", "reject", "ignore", "surplus"] {
+            let variants = SMUGGLED.into_iter().flat_map(variants);
+            for (number, (method, headers, body)) in variants.enumerate() {
                 let request = format!(
                     "{method} /{path}?room={key} HTTP/1.1\r\nHost: a\r\n{headers}\r\n{body}"
                 );
