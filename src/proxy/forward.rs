@@ -420,6 +420,9 @@ impl Forwarder {
                 lease,
                 usage,
             } = route;
+            if lease.peer.is_none() && !is_complete {
+                upstream.acknowledge_partial_response().await;
+            }
             tokio::select! {
                 () = lease.overdue(is_event_stream) => if is_event_stream {
                     // End the body before `upstream` is dropped, which would make it fail.

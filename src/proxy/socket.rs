@@ -4,7 +4,7 @@ use std::io::{self, IoSlice};
 use std::net::SocketAddr;
 use std::path::Path;
 use std::pin::Pin;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -39,6 +39,15 @@ pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {
             .tcp()
             .and_then(|tcp| tcp.ready(Interest::READABLE).now_or_never());
         ready.is_some_and(|ready| ready.is_ok_and(Ready::is_read_closed))
+    }
+
+    /// Acknowledges what has arrived now, rather than up to 40 ms later.
+    fn acknowledge(&self) {
+        #[cfg(target_os = "linux")]
+        if let Some(tcp) = self.tcp() {
+            // Fails only if the connection has already closed.
+            let _ = SockRef::from(tcp).set_tcp_quickack(true);
+        }
     }
 
     /// Makes dropping the socket reset its connection, which discards unsent data.
@@ -169,42 +178,43 @@ impl AsyncWrite for Lent<'_> {
 ///
 /// An app that rejects an upload responds and hangs up without reading it. hyper would report the
 /// failed write, and the client would get our 502 in place of the app's 413.
-pub struct IgnoreWriteErrors(pub Socket);
+pub struct IgnoreWriteErrors(pub Arc<Mutex<Socket>>);
 
 impl AsyncRead for IgnoreWriteErrors {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buf: &mut ReadBuf<'_>,
-    ) -> Polled<()> {
-        Pin::new(&mut self.0).poll_read(cx, buf)
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Polled<()> {
+        Pin::new(&mut *locked(&self.0)).poll_read(cx, buf)
     }
 }
 
 impl AsyncWrite for IgnoreWriteErrors {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Polled<usize> {
-        let written = Pin::new(&mut self.0).poll_write(cx, buf);
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Polled<usize> {
+        let written = Pin::new(&mut *locked(&self.0)).poll_write(cx, buf);
         written.map(|result| Ok(result.unwrap_or(buf.len())))
     }
 
     fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         parts: &[IoSlice<'_>],
     ) -> Polled<usize> {
         let all = |_| parts.iter().map(|part| part.len()).sum();
-        poll_write_parts(&mut self.0, cx, parts).map(|result| Ok(result.unwrap_or_else(all)))
+        poll_write_parts(&mut *locked(&self.0), cx, parts)
+            .map(|result| Ok(result.unwrap_or_else(all)))
     }
 
     fn is_write_vectored(&self) -> bool {
         true
     }
 
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled<()> {
-        Pin::new(&mut self.0).poll_flush(cx).map(|_| Ok(()))
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled<()> {
+        Pin::new(&mut *locked(&self.0))
+            .poll_flush(cx)
+            .map(|_| Ok(()))
     }
 
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled<()> {
-        Pin::new(&mut self.0).poll_shutdown(cx).map(|_| Ok(()))
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled<()> {
+        Pin::new(&mut *locked(&self.0))
+            .poll_shutdown(cx)
+            .map(|_| Ok(()))
     }
 }

@@ -2,7 +2,10 @@
 
 use std::collections::VecDeque;
 use std::error::Error as _;
+use std::future::poll_fn;
 use std::io;
+use std::sync::{Arc, Mutex, Weak};
+use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
@@ -10,6 +13,7 @@ use hyper::body::Incoming;
 use hyper::client::conn::{TrySendError, http1};
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
+use ringpost_base::util::lock::{POISONED, locked};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -21,6 +25,7 @@ use crate::tunnel::Upgraded;
 /// An HTTP/1.1 client connection, which closes when it is dropped.
 pub struct Upstream {
     sender: http1::SendRequest<Body>,
+    socket: Weak<Mutex<Socket>>,
     /// Who may use an idle connection to the app. Anyone may use one to a peer.
     pub reserved_for: Option<Origin>,
     /// Set if the connection must not be kept after its first exchange.
@@ -31,16 +36,19 @@ pub struct Upstream {
 
 impl Upstream {
     pub async fn new(socket: Socket) -> io::Result<Self> {
+        let shared = Arc::new(Mutex::new(socket));
+        let socket = Arc::downgrade(&shared);
         let (sender, connection) = http1::Builder::new()
             .preserve_header_case(true)
             .title_case_headers(true)
             // This is also the largest response head.
             .max_buf_size(BUFFER_BYTES)
-            .handshake(TokioIo::new(IgnoreWriteErrors(socket)))
+            .handshake(TokioIo::new(IgnoreWriteErrors(shared)))
             .await
             .map_err(io::Error::other)?;
         Ok(Self {
             sender,
+            socket,
             reserved_for: None,
             is_single_use: false,
             opened_at: Instant::now(),
@@ -69,6 +77,26 @@ impl Upstream {
         self.sender.try_send_request(request).await
     }
 
+    /// Acknowledges the start of a response, if its rest has yet to arrive. A server without
+    /// `TCP_NODELAY` waits for that, and on a reused connection, the kernel would delay it.
+    pub async fn acknowledge_partial_response(&self) {
+        // Let hyper parse what it has read. Tokio's `yield_now` would cost a system call.
+        let mut has_yielded = false;
+        poll_fn(|cx| {
+            if std::mem::replace(&mut has_yielded, true) {
+                return Poll::Ready(());
+            }
+            cx.waker().wake_by_ref();
+            Poll::Pending
+        })
+        .await;
+        if !self.is_ready()
+            && let Some(socket) = self.socket.upgrade()
+        {
+            locked(&socket).acknowledge();
+        }
+    }
+
     /// Closes an idle connection, and returns what had become of it.
     pub fn retire(self) -> Fate {
         if !self.sender.is_closed() {
@@ -88,8 +116,9 @@ impl Upstream {
         let upgraded = hyper::upgrade::on(response).await?;
         let parts = upgraded.downcast::<TokioIo<IgnoreWriteErrors>>();
         let parts = parts.expect("hyper returns the socket that it was given");
+        let socket = Arc::into_inner(parts.io.into_inner().0).expect("only hyper owns it");
         Ok(Upgraded {
-            socket: parts.io.into_inner().0,
+            socket: socket.into_inner().expect(POISONED),
             already_read: parts.read_buf,
         })
     }

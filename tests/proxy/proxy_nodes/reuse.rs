@@ -70,6 +70,36 @@ fn reuse_stops_when_the_app_shows_that_it_is_unsafe() {
     assert!(is_suspended(1) && is_suspended(2));
 }
 
+#[test]
+#[cfg(target_os = "linux")]
+fn a_server_without_tcp_nodelay_does_not_wait_for_a_delayed_ack() {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let mut proxies = Proxies::reserve(2, &[]);
+    proxies.set_upstream(0, &listener.local_addr().expect("it is bound").to_string());
+    thread::spawn(move || {
+        for stream in listener.incoming().flatten() {
+            let mut app = Wire(io::BufReader::new(stream));
+            thread::spawn(move || {
+                while app.head().is_ok() {
+                    app.send(OK.trim_end_matches("ok"));
+                    app.send("ok");
+                }
+            });
+        }
+    });
+    let proxies = proxies.started();
+    let mut client = proxies.connect(0);
+    let times = (0..21).map(|_| {
+        let start = Instant::now();
+        assert_eq!(client.get("/", "").body, "ok");
+        start.elapsed()
+    });
+    let mut times: Vec<_> = times.collect();
+    times.sort();
+    // The kernel's delay is at least 40 ms, however fast the machine is.
+    assert!(times[times.len() / 4].as_millis() < 38, "{times:?}");
+}
+
 /// Passes a TCP or Unix connection on to `address`.
 pub fn relay(incoming: impl Into<OwnedFd>, address: SocketAddr) -> io::Result<()> {
     // Reading, writing and shutting down are the same calls for both kinds of socket.
