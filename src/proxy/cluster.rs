@@ -12,7 +12,7 @@ use ringpost_base::metrics::shared::SharedMetrics;
 use ringpost_base::util::lock::locked;
 use ringpost_cluster::membership::Input;
 use ringpost_cluster::membership::seeds::{FailedSeeds, SeedReply};
-use ringpost_cluster::ring::view::{Member, MemberState, Standing, View};
+use ringpost_cluster::ring::view::{MemberState, Standing, View};
 use ringpost_net::peer::{Candidate, Command, Host, PeerGate, Slowdown};
 use ringpost_net::runtime::log_throttle::LogThrottle;
 use ringpost_net::runtime::supervisor::propagate_panic;
@@ -31,7 +31,7 @@ use crate::metrics::Metrics;
 use crate::peers::{Call, Peers};
 use crate::rules::health::{Health, Refusals};
 use crate::rules::holds::{Ask, Holds};
-use crate::rules::joining::{Entry, Joining, Obstacle};
+use crate::rules::joining::{Entry, Joining, Obstacle, is_early_successor};
 use crate::rules::mode::AppState;
 use crate::rules::target::is_stopping;
 use crate::socket::is_exhaustion;
@@ -314,16 +314,10 @@ impl Host for Cluster {
     }
 
     fn admit(&self, _: &PeerGate, peer: &Candidate<'_>) -> Result<(), Status> {
-        // A new process would replace the old one in gossip, which voids its holds mid-handoff.
-        let is_stopping_predecessor = |member: &Member| {
-            member.draining
-                && member.state != MemberState::Down
-                && member.generation != peer.id.generation
-        };
         let id = &peer.id.node;
-        if self.view().member(id).is_some_and(is_stopping_predecessor) {
+        if is_early_successor(&self.view(), peer.id) {
             let reason = format!("the previous process of {id} is still handing off its keys");
-            return Err(Status::failed_precondition(reason));
+            return Err(Status::already_exists(reason));
         }
         // Rejecting a peer for its `--key` would split the cluster during a rolling change of it.
         if peer.data != self.key_sources.as_bytes()

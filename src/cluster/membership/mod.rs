@@ -18,7 +18,7 @@
 //!   mechanism is how nodes join, catch up on missed gossip, and reconnect after a network
 //!   partition.
 //! - **Generations.** Each process has a higher generation than its predecessor, so a restarted
-//!   node replaces its old record immediately.
+//!   node replaces its old record immediately, unless the [`Policy`] lets that one finish draining.
 //! - **Stale verdicts.** A member that was cut off has marked its peers as down, and gossips that
 //!   when it returns, even if they only got as far as suspecting it. A member that is joining may
 //!   pass such verdicts on. Their reports of down nodes are therefore ignored for a while.
@@ -248,6 +248,8 @@ struct RecordFilter {
     distrusted: BTreeMap<(NodeId, Generation), Duration>,
     /// The members that this node currently suspects.
     suspects: BTreeSet<NodeId>,
+    /// The processes that no successor may replace yet. See [`Policy::waits_for_draining`].
+    draining: BTreeMap<NodeId, Generation>,
     /// The probe that the current event has sent, and the one whose response it has received. foca
     /// only exposes these in packets.
     probe_sent: Option<ProbeId>,
@@ -267,6 +269,7 @@ impl RecordFilter {
             rejected: None,
             distrusted: BTreeMap::new(),
             suspects: BTreeSet::new(),
+            draining: BTreeMap::new(),
             probe_sent: None,
             probe_acked: None,
             was_reached: false,
@@ -296,7 +299,9 @@ impl RecordFilter {
         if *identity == self.identity {
             return true;
         }
-        if !self.validate(identity) {
+        let draining = self.draining.get(&identity.id);
+        let is_early = draining.is_some_and(|generation| identity.generation > *generation);
+        if !self.validate(identity) || is_early {
             return false;
         }
         if identity.id != self.identity.id {
@@ -317,9 +322,14 @@ impl RecordFilter {
         false
     }
 
-    /// Updates the sets of suspect and distrusted members, and evicts those that have been back for
-    /// [`DISTRUST_RETURNED_FOR`].
-    fn observe(&mut self, now: Duration, members: &[Member]) {
+    /// Updates the sets of draining, suspect and distrusted members, and evicts those that have been
+    /// back for [`DISTRUST_RETURNED_FOR`].
+    fn observe(&mut self, now: Duration, members: &[Member], policy: Policy) {
+        self.draining = members
+            .iter()
+            .filter(|it| policy.waits_for_draining && it.draining && it.state != MemberState::Down)
+            .map(|member| (member.id.clone(), member.generation))
+            .collect();
         self.distrusted
             .retain(|_, at| now < *at + DISTRUST_RETURNED_FOR);
         let unsettled = members
@@ -560,6 +570,9 @@ pub struct Policy {
     /// Whether a node that has yet to join exits when a newer process with its ID calls it. By
     /// default, it concludes that the clock has gone backward, and supersedes that process.
     pub yields_before_joining: bool,
+    /// Whether a member that is draining keeps its ID until it is down. By default, a newer process
+    /// replaces it at once.
+    pub waits_for_draining: bool,
 }
 
 impl Default for Policy {
@@ -567,6 +580,7 @@ impl Default for Policy {
         Self {
             reports_instability: true,
             yields_before_joining: false,
+            waits_for_draining: false,
         }
     }
 }
@@ -983,7 +997,7 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
             self.update_view();
         }
         self.record_filter()
-            .observe(self.runtime.now, &self.view.members);
+            .observe(self.runtime.now, &self.view.members, self.policy);
     }
 
     /// Rebuilds the member list from foca's records, and publishes it if it differs from the view.

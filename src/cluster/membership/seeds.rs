@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use ringpost_base::id::NodeId;
+use crate::ring::view::PeerId;
 
 /// Delay before the first warning, since the other nodes may still be starting.
 const WARN_AFTER: Duration = Duration::from_secs(3);
@@ -12,8 +12,10 @@ const WARN_EVERY: Duration = Duration::from_secs(60);
 /// The outcome of calling one of a seed's addresses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SeedReply {
-    /// This node responded, which may be the caller itself.
-    Node(NodeId),
+    /// This process responded, which may be the caller itself.
+    Node(PeerId),
+    /// A node responded that an earlier process still has the caller's ID.
+    IdInUse,
     /// Something is running there, but did not accept the caller as a peer, for this reason.
     Rejected(String),
     /// Nothing responded, or the seed's name does not resolve.

@@ -32,7 +32,6 @@ use futures_util::FutureExt as _;
 use futures_util::stream::{self, StreamExt as _};
 use ringpost_base::config::NodeConfig;
 use ringpost_base::error::RunError;
-use ringpost_base::id::NodeId;
 use ringpost_base::util::lock::locked;
 use ringpost_cluster::membership::seeds::{Failure, SeedReply};
 use ringpost_cluster::membership::{
@@ -299,16 +298,16 @@ impl GossipDriver {
         let pool = Arc::clone(&self.pool);
         let commands = self.commands.clone();
         tokio::spawn(async move {
-            // Returns the ID of the node that responded.
+            // Returns the process that responded.
             let exchange_with = async |address: String| {
                 if is_seed && let Some(node) = pool.member_at_seed(&address) {
                     return Ok(node);
                 }
                 let response = pool.exchange(&address, request.clone(), is_seed).await?;
                 let response = decode(&pool.gate, response)?;
-                let node = response.from.id().id.clone();
+                let node = PeerId::from(&**response.from.id());
                 if is_seed && let Some(peer) = locked(&pool.peers).get_mut(&address) {
-                    peer.seed = Some(PeerId::from(&**response.from.id()));
+                    peer.seed = Some(node.clone());
                 }
                 let command = Command::Input(Input::ExchangeResponse(response));
                 // Fails only if the node has stopped.
@@ -456,12 +455,11 @@ impl GossipPool {
     ///
     /// Otherwise every node would call every seed forever. That is every other node if the seed is
     /// a DNS name for the whole cluster.
-    fn member_at_seed(&self, address: &str) -> Option<NodeId> {
+    fn member_at_seed(&self, address: &str) -> Option<PeerId> {
         let seed = locked(&self.peers).get(address)?.seed.clone()?;
         let view = Arc::clone(&self.views.borrow());
         let member = view.member(&seed.node)?;
-        (member.generation == seed.generation && member.state == MemberState::Alive)
-            .then_some(seed.node)
+        (member.generation == seed.generation && member.state == MemberState::Alive).then_some(seed)
     }
 
     /// Publishes which node responded at each of a seed's addresses.
@@ -469,14 +467,14 @@ impl GossipPool {
         &self,
         seed: &str,
         addresses: &[SocketAddr],
-        results: &[Result<NodeId, Status>],
+        results: &[Result<PeerId, Status>],
     ) {
         let found = addresses
             .iter()
             .zip(results)
             .map(|(address, result)| SeedAddress {
                 address: *address,
-                node: result.as_ref().ok().cloned(),
+                node: result.as_ref().ok().map(|it| it.node.clone()),
             });
         self.seed_addresses
             .send_if_modified(|known| known.update(seed, found.collect()));
@@ -487,14 +485,15 @@ impl GossipPool {
         &self,
         seed: &str,
         addresses: &[SocketAddr],
-        results: &[Result<NodeId, Status>],
+        results: &[Result<PeerId, Status>],
     ) {
         // A host may listen on only one of its addresses.
         let has_one_node = is_one_host(addresses) && results.iter().any(Result::is_ok);
-        let reply = |(address, result): (&SocketAddr, &Result<NodeId, Status>)| {
+        let reply = |(address, result): (&SocketAddr, &Result<PeerId, Status>)| {
             let reply = match result {
                 Ok(node) => SeedReply::Node(node.clone()),
                 Err(_) if has_one_node => return None,
+                Err(status) if status.code() == Code::AlreadyExists => SeedReply::IdInUse,
                 Err(status) if super::is_refusal(status) => {
                     SeedReply::Rejected(super::failure_reason(status, self.gate.tls.is_none()))
                 }
@@ -512,10 +511,10 @@ impl GossipPool {
         &self,
         seed: &str,
         is_one_host: bool,
-        results: &[Result<NodeId, Status>],
+        results: &[Result<PeerId, Status>],
     ) {
         let (host, me) = (&self.gate.host, &self.gate.me);
-        let mut nodes = results.iter().flatten();
+        let mut nodes = results.iter().flatten().map(|it| &it.node);
         let is_self = is_one_host && nodes.clone().any(|node| node == me);
         // The seed works if it is this node, or if another node responded at any of its addresses.
         // Reaching only ourselves through a name that covers several hosts does not count.

@@ -300,8 +300,14 @@ pub fn endpoint(address: &str) -> Result<Endpoint, Status> {
 
 /// Returns true if the peer was reached but rejected this node as a member.
 pub fn is_rejection(status: &Status) -> bool {
-    use tonic::Code::{FailedPrecondition, PermissionDenied};
-    [FailedPrecondition, PermissionDenied, gossip::CLOCKS_DIFFER].contains(&status.code())
+    use tonic::Code::{AlreadyExists, FailedPrecondition, PermissionDenied};
+    [
+        AlreadyExists,
+        FailedPrecondition,
+        PermissionDenied,
+        gossip::CLOCKS_DIFFER,
+    ]
+    .contains(&status.code())
 }
 
 /// Returns true if the request failed although its address is reachable, for example because the

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use ringpost_base::id::NodeId;
 use ringpost_cluster::membership::seeds::SeedReply;
-use ringpost_cluster::ring::view::{Member, MemberState, Standing, View};
+use ringpost_cluster::ring::view::{Member, MemberState, PeerId, Standing, View};
 
 use super::holds::is_counted;
 
@@ -44,6 +44,10 @@ pub enum Obstacle {
          the protocol version, or the secret without rotation, stop all nodes first"
     )]
     Rejected(String),
+    #[error(
+        "the node is waiting for the previous process with its --id, which is handing off its keys"
+    )]
+    Predecessor,
     #[error(
         "no peer has reached this node: check --advertise-peer, and any firewall in front of its \
          peer port"
@@ -95,7 +99,7 @@ impl Joining {
             let rejection = match &reply {
                 SeedReply::Rejected(reason) => Some(reason.clone()),
                 SeedReply::Silent => before.and_then(|before| before.rejection),
-                SeedReply::Node(_) | SeedReply::Unknown => None,
+                SeedReply::Node(_) | SeedReply::IdInUse | SeedReply::Unknown => None,
             };
             let address = Address {
                 reply,
@@ -146,19 +150,22 @@ impl Joining {
         if self.seeds.is_empty() {
             return Ok(());
         }
-        let own_reply = SeedReply::Node(view.me.clone());
+        let own_reply = view.me().map(|me| SeedReply::Node(me.into()));
         // Behind a NAT, a node may be unable to call its own address.
         let is_own = |name: &str| view.me().is_some_and(|me| *me.peer == *name);
         let other_seeds = self.seeds.iter().filter(|(seed, _)| !is_own(seed));
         let (own, addresses): (Vec<_>, Vec<_>) = other_seeds
             .clone()
             .flat_map(|(_, addresses)| addresses.iter().flatten())
-            .partition(|(name, address)| is_own(name) || address.reply == own_reply);
+            .partition(|(name, address)| {
+                is_own(name) || own_reply.as_ref() == Some(&address.reply)
+            });
         let is_seed = !own.is_empty() || self.seeds.keys().any(|seed| is_own(seed));
         let is_gone = |it: &Address| it.reply == SeedReply::Silent && now >= it.since + SILENCE;
+        // A seed that is stopping may still serve, although its successor is the member known here.
         let is_starting = |address: &Address| {
-            matches!(&address.reply, SeedReply::Node(id)
-                if view.member(id).is_some_and(|member| !member.standing.is_serving))
+            let mut starting = view.members.iter().filter(|it| !it.standing.is_serving);
+            starting.any(|it| address.reply == SeedReply::Node(it.into()))
         };
 
         for (name, address) in &addresses {
@@ -166,6 +173,7 @@ impl Joining {
                 Some(reason) if !(is_seed && is_gone(address)) => {
                     return Err(Obstacle::Rejected(reason.clone()));
                 }
+                _ if address.reply == SeedReply::IdInUse => return Err(Obstacle::Predecessor),
                 _ if address.reply == SeedReply::Unknown => {
                     return Err(Obstacle::Unresolved((*name).clone()));
                 }
@@ -187,6 +195,16 @@ impl Joining {
     }
 }
 
+/// Returns whether a caller must wait for a stopping process with its ID.
+///
+/// Membership ignores such a caller's record, whoever passes it on. Rejecting its calls as well tells
+/// it why, and keeps it from declaring down the nodes that ignore it.
+pub fn is_early_successor(view: &View, caller: &PeerId) -> bool {
+    view.member(&caller.node).is_some_and(|it| {
+        it.draining && it.state != MemberState::Down && it.generation < caller.generation
+    })
+}
+
 /// Returns the other members that are up.
 fn others(view: &View) -> impl Iterator<Item = &Member> {
     let members = view.members.iter();
@@ -195,6 +213,8 @@ fn others(view: &View) -> impl Iterator<Item = &Member> {
 
 #[cfg(test)]
 mod tests {
+    use ringpost_base::id::Generation;
+
     use super::*;
     use crate::rules::fixture::{changed, healthy, id};
 
@@ -228,7 +248,10 @@ mod tests {
     }
 
     fn node(number: usize) -> SeedReply {
-        SeedReply::Node(id(number))
+        SeedReply::Node(PeerId {
+            node: id(number),
+            generation: Generation(1),
+        })
     }
 
     /// Returns the first second at which the node starts a ring.
@@ -263,6 +286,20 @@ mod tests {
         let serving = met(&[Standing::FULL]);
         let lost = changed(&serving, 1, |member| member.state = MemberState::Down);
         assert_eq!(starts_at(&mut called(&[node(1), node(2)]), &lost), None);
+    }
+
+    #[test]
+    fn a_seed_that_is_being_replaced_blocks_a_new_ring() {
+        let successor = changed(&met(&[STARTING]), 1, |it| it.generation = Generation(2));
+        assert_eq!(
+            starts_at(&mut called(&[node(1), node(2)]), &successor),
+            None
+        );
+        let mut waiting = called(&[node(1), SeedReply::IdInUse]);
+        assert_eq!(
+            waiting.decide(at(60), &met(&[]), None),
+            Err(Obstacle::Predecessor)
+        );
     }
 
     #[test]

@@ -19,6 +19,8 @@ pub const POLICY: Policy = Policy {
     reports_instability: false,
     // Two nodes with one ID that are each other's only seed would otherwise both serve every key.
     yields_before_joining: true,
+    // Replacing a stopping node would void its holds in mid-handoff.
+    waits_for_draining: true,
 };
 
 /// The health of the app behind a proxy node.

@@ -11,7 +11,7 @@ use ringpost_proxy::rules::search::Search;
 use ringpost_proxy::rules::target::{Key, Refusal, is_gone, is_stopping};
 
 use crate::checker;
-use crate::node::{machine_of, tend_holds, with_holds};
+use crate::node::{tend_holds, with_holds};
 use crate::world::{Pid, Traffic, World, ms, secs};
 
 pub const ROOMS: usize = 32;
@@ -127,12 +127,12 @@ fn offer(world: &mut World, id: u64) {
             on_verdict(world, id, verdict);
         }
         Some(process) if !is_gone(view, process) => {
-            let link = (request.entry, machine_of(process.node.as_str()));
+            let address = Arc::clone(&view.member(&process.node).expect("a member").peer);
             let handle =
                 move |world: &mut World, pid| accept(world, pid, request, referrer.as_ref());
             world.call(
                 Traffic::Calls,
-                link,
+                (request.entry, &address),
                 secs(30),
                 handle,
                 move |world, verdict| {

@@ -16,7 +16,7 @@ use ringpost_net::peer::FINAL_PACKETS_DELAY;
 use ringpost_net::wire::GossipCodec;
 use ringpost_proxy::rules::health::{Health, Refusals};
 use ringpost_proxy::rules::holds::Holds;
-use ringpost_proxy::rules::joining::Joining;
+use ringpost_proxy::rules::joining::{Joining, is_early_successor};
 use ringpost_proxy::rules::mode::{AppState, POLICY};
 use ringpost_proxy::rules::target::{is_gone, is_stopping};
 
@@ -62,11 +62,15 @@ pub fn machine_of(name: &str) -> Machine {
 }
 
 pub fn start(world: &mut World, machine: Machine) {
+    let peer = match world.process_on(machine) {
+        None => address(machine),
+        Some(_) => format!("n{machine}:{}", 8000 + world.nodes.len()),
+    };
     let me = Identity::new(Member {
         id: NodeId::new(&format!("n{machine}")).expect("a valid ID"),
         generation: Generation(world.nodes.len() as u64 + 1),
         revision: 0,
-        peer: address(machine).into(),
+        peer: peer.into(),
         url: format!("ws://n{machine}:7001").into(),
         weight: 1,
         zone: None,
@@ -127,8 +131,12 @@ fn execute_outputs(world: &mut World, pid: Pid) {
     while let Some(output) = world.nodes[pid].membership.poll_output() {
         match output {
             Output::Send(to, packet) => {
-                if let Some(to) = world.process_on(machine_of(&to)) {
-                    let deliver = move |world: &mut World| input(world, to, Input::Packet(packet));
+                if let Some(to) = world.process_at(&to) {
+                    let deliver = move |world: &mut World| {
+                        if admits(world, to, pid) {
+                            input(world, to, Input::Packet(packet));
+                        }
+                    };
                     world.send(Traffic::Gossip, (pid, to), deliver);
                 }
             }
@@ -138,7 +146,7 @@ fn execute_outputs(world: &mut World, pid: Pid) {
                 checker::on_gossip(world, pid, &view);
                 follow(world, pid);
             }
-            Output::Replaced { .. } => panic!("pid {pid} was replaced, but its ID is unique"),
+            Output::Replaced { .. } => panic!("pid {pid} was replaced in mid-handoff"),
         }
     }
     let (node, now) = local(world, pid);
@@ -157,10 +165,16 @@ fn execute_outputs(world: &mut World, pid: Pid) {
     }
 }
 
+/// Returns whether a process accepts gossip from another.
+fn admits(world: &World, callee: Pid, caller: Pid) -> bool {
+    let caller = PeerId::from(&**world.nodes[caller].membership.identity());
+    !is_early_successor(world.nodes[callee].holds.view(), &caller)
+}
+
 fn exchange(world: &mut World, pid: Pid, target: Target, request: Exchange) {
     let (node, now) = local(world, pid);
     let to = match &target {
-        Target::Peer(address) => machine_of(address),
+        Target::Peer(address) => address.to_string(),
         Target::Seed(seed) => {
             let view = node.membership.view();
             let is_alive = |it: &&PeerId| {
@@ -168,36 +182,44 @@ fn exchange(world: &mut World, pid: Pid, target: Target, request: Exchange) {
                 !is_gone(&view, it) && state == Some(MemberState::Alive)
             };
             if let Some(member) = node.at_seeds.get(seed).filter(is_alive) {
-                let replies = vec![(address(*seed), SeedReply::Node(member.node.clone()))];
+                let replies = vec![(address(*seed), SeedReply::Node(member.clone()))];
                 return node.joining.record(now, &address(*seed), replies);
             }
             if !node.seeds_in_flight.insert(*seed) {
                 return;
             }
-            *seed
+            // A seed's name leads to the oldest process on its machine.
+            let process = world.process_on(*seed).map(|it| &world.nodes[it]);
+            process.map_or(address(*seed), |it| {
+                it.membership.identity().peer.to_string()
+            })
         }
     };
     let handle = move |world: &mut World, callee| {
+        if !admits(world, callee, pid) {
+            return Err(SeedReply::IdInUse);
+        }
         let (node, now) = local(world, callee);
         let response = node.membership.handle_exchange(now, request);
         execute_outputs(world, callee);
-        response
+        Ok(response)
     };
-    let finish = move |world: &mut World, response: Option<Exchange>| {
+    let finish = move |world: &mut World, response: Option<Result<Exchange, SeedReply>>| {
+        let response = response.unwrap_or(Err(SeedReply::Silent));
         if let Target::Seed(seed) = target {
             let (node, now) = local(world, pid);
             let from = response.as_ref().map(|it| PeerId::from(&**it.from.id()));
             node.at_seeds.extend(from.clone().map(|from| (seed, from)));
             node.seeds_in_flight.remove(&seed);
-            let reply = from.map_or(SeedReply::Silent, |from| SeedReply::Node(from.node));
+            let reply = from.map_or_else(Clone::clone, SeedReply::Node);
             let seed = address(seed);
             node.joining.record(now, &seed, vec![(seed.clone(), reply)]);
         }
-        if let Some(response) = response {
+        if let Ok(response) = response {
             input(world, pid, Input::ExchangeResponse(response));
         }
     };
-    world.call(Traffic::Gossip, (pid, to), secs(2), handle, finish);
+    world.call(Traffic::Gossip, (pid, &to), secs(2), handle, finish);
 }
 
 /// Passes the latest view to the holds, once its ring is built. Those in between are skipped.
@@ -262,6 +284,8 @@ pub fn tend_holds(world: &mut World, pid: Pid) {
         let (to, question) = (machine_of(ask.to.node.as_str()), ask.question.clone());
         world.log(pid, None, format_args!("asks n{to}: {:x?}", question.scope));
         checker::on_question(world, pid, to);
+        let member = world.nodes[pid].holds.view().member(&ask.to.node);
+        let address = Arc::clone(&member.expect("only members are asked").peer);
         let handle = move |world: &mut World, callee| {
             let answer = with_holds(world, callee, |holds, now| holds.answer(now, &question));
             tend_holds(world, callee);
@@ -269,7 +293,7 @@ pub fn tend_holds(world: &mut World, pid: Pid) {
         };
         world.call(
             Traffic::Calls,
-            (pid, to),
+            (pid, &address),
             secs(5),
             handle,
             move |world, answer| {
@@ -312,7 +336,8 @@ fn join(world: &mut World, pid: Pid) {
     }
 }
 
-/// Handles SIGTERM. If `restarts`, a new process starts as soon as this one has exited.
+/// Handles SIGTERM. If `restarts`, a new process starts as soon as this one has exited, or at
+/// another address while it is still handing off its keys.
 pub fn stop(world: &mut World, pid: Pid, restarts: bool) {
     world.log(pid, None, "stops");
     world.nodes[pid].is_stopping = true;
@@ -322,6 +347,13 @@ pub fn stop(world: &mut World, pid: Pid, restarts: bool) {
             restarts: false,
         };
         input(world, pid, drain);
+        if restarts && world.rng.random() {
+            // The others must have heard that this one is stopping, or it counts as a crash.
+            let delay = ms(300) + world.up_to(secs(2));
+            world.after(delay, pid, move |world| {
+                start(world, world.nodes[pid].machine)
+            });
+        }
         leave_when_drained(world, pid, restarts);
     });
 }
@@ -343,7 +375,8 @@ pub fn kill(world: &mut World, pid: Pid, restarts: bool) {
     world.log(pid, None, "exits");
     world.exit(pid);
     clients::on_exit(world, pid);
-    if restarts {
-        start(world, world.nodes[pid].machine);
+    let machine = world.nodes[pid].machine;
+    if restarts && world.process_on(machine).is_none() {
+        start(world, machine);
     }
 }

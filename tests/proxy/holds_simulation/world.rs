@@ -13,11 +13,11 @@ use ringpost_proxy::rules::holds::Timing;
 
 use crate::checker::Checker;
 use crate::clients::Clients;
-use crate::node::{Node, address};
+use crate::node::{Node, address, machine_of};
 
 /// An index into [`World::nodes`]. A restarted node is a new process.
 pub type Pid = usize;
-/// A node ID with its address, where one process runs at a time.
+/// A node ID with its host. A second process runs there, on another port, only while the first stops.
 pub type Machine = usize;
 
 type Action = Box<dyn FnOnce(&mut World)>;
@@ -119,6 +119,12 @@ impl World {
         (0..self.nodes.len()).filter(|&pid| self.nodes[pid].is_running)
     }
 
+    pub fn process_at(&self, address: &str) -> Option<Pid> {
+        self.running()
+            .find(|&it| *self.nodes[it].membership.identity().peer == *address)
+    }
+
+    /// Returns the oldest process on a machine.
     pub fn process_on(&self, machine: Machine) -> Option<Pid> {
         self.running().find(|&it| self.nodes[it].machine == machine)
     }
@@ -181,12 +187,12 @@ impl World {
         }
     }
 
-    /// Runs `handle` in the process on a machine, and passes its result to `finish` in the caller,
+    /// Runs `handle` in the process at an address, and passes its result to `finish` in the caller,
     /// or `None` if the call fails. A call that has timed out may still arrive.
     pub fn call<T: 'static>(
         &mut self,
         traffic: Traffic,
-        (from, to): (Pid, Machine),
+        (from, to): (Pid, &str),
         timeout: Duration,
         handle: impl FnOnce(&mut Self, Pid) -> T + 'static,
         finish: impl FnOnce(&mut Self, Option<T>) + 'static,
@@ -197,8 +203,9 @@ impl World {
                 finish(world, result);
             }
         };
-        let callee = self.process_on(to);
-        let is_refused = callee.is_none() && !self.cuts.contains(&(self.nodes[from].machine, to));
+        let callee = self.process_at(to);
+        let link = (self.nodes[from].machine, machine_of(to));
+        let is_refused = callee.is_none() && !self.cuts.contains(&link);
         let fails_after = if is_refused { ms(1) } else { timeout };
         let fail = finish.clone();
         self.after(fails_after, from, move |world| fail(world, None));

@@ -342,6 +342,8 @@ fn a_replacement_with_the_same_id_waits_until_the_handoff_is_over() {
         let readiness = proxies.node(2).check_ready();
         readiness.map_or_else(|reason| reason.contains("handing off"), |()| true)
     });
+    let reason = proxies.node(2).check_ready().err().unwrap_or_default();
+    assert!(!reason.contains("stop all nodes"), "{reason}");
     let done = close(app, &[]);
     let next = if waiting.response().body == "n1" {
         0

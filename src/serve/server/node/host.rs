@@ -117,8 +117,9 @@ impl Host for NodeHost {
 
     /// A node that is its own only seed has no other nodes to wait for.
     fn on_seed_replies(&self, _: &str, replies: Vec<(String, SeedReply)>) {
-        let own = SeedReply::Node(self.router.topology().view.me.clone());
-        let is_own = !replies.is_empty() && replies.iter().all(|(_, reply)| *reply == own);
+        let me = self.router.topology().view.me.clone();
+        let is_me = |reply: &SeedReply| matches!(reply, SeedReply::Node(it) if it.node == me);
+        let is_own = !replies.is_empty() && replies.iter().all(|(_, reply)| is_me(reply));
         if self.has_one_seed && is_own {
             self.router.cluster.bootstrap();
         }
