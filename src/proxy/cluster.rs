@@ -52,8 +52,10 @@ pub struct Cluster {
     /// The latest view whose ring has been built.
     views: watch::Sender<Arc<View>>,
     pub holder: Arc<Holder>,
-    /// Tracks what a stopping node waits for: client connections, responses and WebSockets.
+    /// Tracks what a stopping node waits for: client connections, requests and WebSockets.
     pub in_progress: TaskTracker,
+    /// Set once a stopping node could no longer wait for a further request's response.
+    pub has_stopped_routing: SetOnce<()>,
     pub shared_metrics: Arc<SharedMetrics>,
     pub metrics: Arc<Metrics>,
     slowdown: Slowdown,
@@ -78,6 +80,7 @@ impl Cluster {
             views: watch::Sender::new(view),
             holder: Holder::new(holds),
             in_progress: TaskTracker::new(),
+            has_stopped_routing: SetOnce::new(),
             shared_metrics: Arc::default(),
             metrics: Arc::default(),
             slowdown: Slowdown::default(),

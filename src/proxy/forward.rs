@@ -22,7 +22,7 @@ use ringpost_net::runtime::controls::ProcessControls;
 use ringpost_net::runtime::log_throttle::LogThrottle;
 use ringpost_net::runtime::tasks::Tasks;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::app::App;
@@ -39,9 +39,9 @@ use crate::rules::headers::{
 };
 use crate::rules::reuse::{Reuse, Usage, has_body};
 use crate::rules::search::Search;
-use crate::rules::target::{Key, Refusal, Target, any_members, is_gone, is_in_ring, is_stopping};
+use crate::rules::target::{Key, Refusal, Target, any_members, is_gone, is_in_ring};
 use crate::socket::is_exhaustion;
-use crate::tunnel::{GRACE, Tunnel, Upgraded};
+use crate::tunnel::{Tunnel, Upgraded};
 use crate::upstream::Upstream;
 
 /// How long hyper gets to finish an exchange whose body has been dropped. It needs only to be polled.
@@ -128,14 +128,13 @@ impl Forwarder {
     ) -> Result<T, Error> {
         let started = Instant::now();
         let mut search = Search::new(&self.cluster.me, self.config.timing.handoff_delay);
-        let mut stopped = std::pin::pin!(async {
-            self.cluster.until(is_stopping).await;
-            sleep(GRACE).await;
-        });
+        // This lasts until the request has a lease, so a stopping node sees no gap.
+        let _in_progress = self.cluster.in_progress.token();
+        let stopped = &self.cluster.has_stopped_routing;
         let mut pause = None;
         // Why the last round ended.
         let mut cause = None;
-        loop {
+        while !stopped.initialized() {
             let deadline = started + search.timeout;
             let step = async {
                 if let Some(pause) = pause.take() {
@@ -148,7 +147,7 @@ impl Forwarder {
                 biased;
                 result = step => result,
                 () = sleep_until(deadline) => break,
-                () = &mut stopped => break,
+                () = stopped.wait() => break,
             };
             let refusal = match result {
                 Ok(found) => return Ok(found),
@@ -162,6 +161,9 @@ impl Forwarder {
             if pause.is_some() {
                 cause = Some(Cause::new(&node, refusal));
             }
+        }
+        if stopped.initialized() {
+            cause.get_or_insert_with(|| Cause::new(&self.cluster.me, "it is stopping"));
         }
         let silent = || Cause::new(&search.node, "it does not respond");
         Err(Error::Unavailable(cause.unwrap_or_else(silent)))

@@ -23,7 +23,7 @@ use ringpost_net::runtime::supervisor::Supervisor;
 use ringpost_net::runtime::tasks::Tasks;
 use ringpost_net::runtime::threads::Threads;
 use tokio::sync::{mpsc, watch};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use crate::app::App;
@@ -41,8 +41,11 @@ use crate::rules::mode::{AppState, MODE, POLICY};
 use crate::rules::target::is_stopping;
 use crate::tunnel::GRACE;
 
-/// How long a stopping node waits for its connections: their grace period, and time to act on it.
-const DRAIN_TIMEOUT: Duration = GRACE.saturating_add(Duration::from_millis(500));
+/// How long a stopping node keeps routing requests, in addition to the handoff delay: the grace
+/// period of its releases, and time to find the keys' next holders.
+const DRAIN_ROUTING_TIMEOUT: Duration = GRACE.saturating_add(Duration::from_millis(500));
+/// How long it waits for their responses, also from its start and in addition to the delay.
+const DRAIN_TIMEOUT: Duration = GRACE.saturating_mul(2);
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Why a node could not start. No threads or tasks are left running.
@@ -245,7 +248,12 @@ impl ProxyNode {
 
     /// Leaves the ring, releases every key, leaves the cluster, and stops the node.
     pub async fn drain(&self) {
-        let Forwarder { cluster, tasks, .. } = &*self.forwarder;
+        let Forwarder {
+            config,
+            cluster,
+            tasks,
+            ..
+        } = &*self.forwarder;
         // Fails only if the node has stopped.
         let announce = async |input| drop(self.gossip.send(Command::Input(input)).await);
         self.stop_accepting.cancel();
@@ -258,13 +266,24 @@ impl ProxyNode {
         })
         .await;
         cluster.in_progress.close();
-        let releasing = async {
-            cluster.until(is_stopping).await;
-            let _ = timeout(DRAIN_TIMEOUT, cluster.in_progress.wait()).await;
-            // Leaving voids the holds, so no timeout may cut this short. Each release is bounded.
+        let released = async || {
             while cluster.holder.count() > 0 {
                 sleep(DRAIN_POLL_INTERVAL).await;
             }
+        };
+        let releasing = async {
+            cluster.until(is_stopping).await;
+            let delay_end = Instant::now() + config.timing.handoff_delay;
+            // Requests for this node's own keys, such as its app's deliveries, outlast their holds.
+            let idle = async {
+                released().await;
+                cluster.in_progress.wait().await;
+            };
+            let _ = timeout_at(delay_end + DRAIN_ROUTING_TIMEOUT, idle).await;
+            let _ = cluster.has_stopped_routing.set(());
+            let _ = timeout_at(delay_end + DRAIN_TIMEOUT, cluster.in_progress.wait()).await;
+            // Leaving voids the holds, so no timeout may cut this short. Each release is bounded.
+            released().await;
         };
         tokio::select! {
             () = releasing => {}

@@ -166,7 +166,8 @@ async fn broadcast(
     }
     let view = node.cluster.view();
     // A starting node may know only some of the members, and would skip the rest silently.
-    if node.cluster.is_starting() || view.ring.is_empty() {
+    let has_stopped = node.cluster.has_stopped_routing.initialized();
+    if node.cluster.is_starting() || view.ring.is_empty() || has_stopped {
         return Err(status::not_serving(node));
     }
     let members = view.members.iter();

@@ -293,7 +293,11 @@ pub fn expire_searches(world: &mut World, pid: Pid) {
         } = &world.clients.searches[&id];
         // A stopping node sends its clients elsewhere.
         let is_stopping = is_stopping(world.nodes[pid].holds.view());
-        let (request, timeout) = (*request, if is_stopping { GRACE } else { search.timeout });
+        let mut timeout = search.timeout;
+        if is_stopping {
+            timeout = timeout.min(GRACE + world.settings.timing.handoff_delay);
+        }
+        let request = *request;
         if world.now >= request.started_at + timeout {
             world.clients.searches.remove(&id);
             if !is_stopping {

@@ -36,9 +36,7 @@ enum Fault {
 #[test]
 fn a_planned_change_loses_no_update_and_fails_no_request() {
     let rng = Rng::from_env();
-    // A stopping node gives the requests that wait on it only 5 s.
-    let delay = scaled(SECOND).min(3 * SECOND);
-    let delay = format!("--handoff-delay={}ms", delay.as_millis());
+    let delay = format!("--handoff-delay={}ms", scaled(SECOND).as_millis());
     let flags = [&delay, "--rebalance=2s", "--health-path=/health"];
     let mut proxies = Proxies::reserve(NODES + 1, &flags);
     proxies.cluster = proxies.cluster.with_seeds(NODES);

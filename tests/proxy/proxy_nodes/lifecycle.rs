@@ -9,7 +9,7 @@ use serde_json::json;
 use crate::proxies::{
     DELAY, DELAY_FLAG, Proxies, SECOND, assert_echoes, assert_took, holds, wait_for_status,
 };
-use crate::wire::{EVENTS, SWITCH, UPGRADE};
+use crate::wire::{EVENTS, OK, SWITCH, UPGRADE, Wire};
 
 #[test]
 fn health_decides_who_gets_new_keys_and_only_a_refusing_app_loses_its_own() {
@@ -159,4 +159,32 @@ fn sigterm_leaves_the_ring_then_releases_all_keys_and_then_leaves_the_cluster() 
     assert!(status.success(), "{status}");
     proxies.node(0).wait_for_log("n2 has left the cluster");
     assert_echoes(&mut staying);
+}
+
+#[test]
+fn a_stopping_node_completes_deliveries_that_wait_for_its_own_handoff() {
+    // The longer delay exceeds the 5 s that a response gets.
+    for delay in [DELAY_FLAG, "--handoff-delay=7s"] {
+        let mut proxies = Proxies::reserve(2, &[delay]).started();
+        let key = proxies.key_of(1);
+        let mut socket = proxies.websocket(0, &key, 1);
+        proxies.cluster.signal(&[1], Signal::Terminate);
+        assert_eq!(socket.read_close_frame().unwrap(), Some(1012));
+        drop(socket);
+        wait_until(scaled(TIMEOUT), "the WebSocket is gone", || {
+            proxies.node(1).metric("ringpost_proxy_websockets") == 0
+        });
+        let mut sender = Wire::connect(proxies.node(1).admin);
+        sender.send(format!(
+            "POST /v1/keys/{key}/manual HTTP/1.1\r\nHost: localhost\r\n\r\n"
+        ));
+        let (_, mut recipient) = proxies.apps[0].accept();
+        holds_for(SECOND, "n2 waits for the response", || {
+            TcpStream::connect(proxies.node(1).admin).is_ok()
+        });
+        recipient.send(OK);
+        assert_eq!(sender.response().body, "ok");
+        let status = proxies.cluster.nodes[1].wait_exit(scaled(SECOND));
+        assert!(status.success(), "{status}");
+    }
 }
