@@ -32,7 +32,9 @@ use tokio_util::sync::CancellationToken;
 use crate::error::{Cause, Error};
 use crate::error_log::Summary;
 use crate::forward::{Forwarder, Reply};
-use crate::rules::headers::{CLOSE, KEY, encode_key, wants_event_stream, wants_websocket};
+use crate::rules::headers::{
+    CLOSE, EventSource, KEY, encode_key, wants_event_stream, wants_websocket,
+};
 use crate::rules::reuse::{Origin, Usage};
 use crate::rules::target::{Key, is_stopping, owner};
 use crate::socket::{BUFFER_BYTES, Lent, Socket};
@@ -182,12 +184,11 @@ pub async fn serve(
     };
     let service = service_fn(|request: Request<Incoming>| {
         has_request.store(true, Relaxed);
-        let wants_upgrade = wants_websocket(request.headers());
+        let (method, headers) = (request.method(), request.headers());
+        let wants_upgrade = wants_websocket(headers);
         is_handshake.store(wants_upgrade, Relaxed);
-        let (wants_events, version) = (
-            wants_event_stream(request.method(), request.headers()),
-            request.version(),
-        );
+        let wants_events = wants_event_stream(method, headers);
+        let (event_source, version) = (EventSource::of(method, headers), request.version());
         let has_body = !request.body().is_end_stream();
         let mut exchange = Exchange {
             summary: summarize(Some((request.method().clone(), request.uri().clone()))),
@@ -198,7 +199,7 @@ pub async fn serve(
             let result = handler.handle(request, &mut exchange).await;
             let mut reply = result.unwrap_or_else(|error| {
                 node.errors.record(&exchange.summary, &error);
-                let mut response = error.to_response(wants_events);
+                let mut response = error.to_response(event_source);
                 // hyper would close the connection over an unread body without saying so. And a
                 // stream that a full node has rejected must not go on taking up room.
                 if has_body || wants_upgrade || wants_events {

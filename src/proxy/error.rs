@@ -4,13 +4,14 @@ use bytes::Bytes;
 use http_body_util::combinators::BoxBody;
 use http_body_util::{BodyExt as _, Full};
 use hyper::header::{
-    CACHE_CONTROL, CONNECTION, CONTENT_TYPE, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE,
+    ACCESS_CONTROL_ALLOW_CREDENTIALS, ACCESS_CONTROL_ALLOW_ORIGIN, CACHE_CONTROL, CONNECTION,
+    CONTENT_TYPE, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE,
 };
 use hyper::{Response, StatusCode};
 use ringpost_base::id::NodeId;
 use ringpost_base::limits::admission::Limit;
 
-use crate::rules::headers::EVENT_STREAM;
+use crate::rules::headers::{EVENT_STREAM, EventSource};
 
 /// The body of a request or response: either streamed from the previous hop, or our own.
 pub type Body = BoxBody<Bytes, hyper::Error>;
@@ -123,20 +124,33 @@ impl Error {
         }
     }
 
-    /// Returns the response to a request, which may have been for an event stream.
-    pub fn to_response(&self, wants_event_stream: bool) -> Response<Body> {
+    /// Returns a stream without events, after which a browser reconnects.
+    fn to_event_stream(&self, source: EventSource) -> Response<Body> {
+        // Only the app knows which origins it trusts. So all may read this, and it tells them nothing.
+        let comment = match source.origin {
+            Some(_) => String::new(),
+            None => format!(": ringpost: {self}\n\n"),
+        };
+        let mut response = respond(StatusCode::OK, EVENT_STREAM, comment);
+        let headers = response.headers_mut();
+        headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+        if let Some(origin) = source.origin {
+            headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin);
+            headers.insert(
+                ACCESS_CONTROL_ALLOW_CREDENTIALS,
+                HeaderValue::from_static("true"),
+            );
+        }
+        response
+    }
+
+    /// Returns the response to a request, which may have been from an `EventSource`.
+    pub fn to_response(&self, source: Option<EventSource>) -> Response<Body> {
         let status = self.status();
-        // The prefix tells our errors from the app's.
-        let mut response = if wants_event_stream && status.is_server_error() {
-            // A browser reconnects after a stream that holds only a comment, but never after an
-            // error status.
-            let comment = format!(": ringpost: {self}\n\n");
-            let mut response = respond(StatusCode::OK, EVENT_STREAM, comment);
-            let no_store = HeaderValue::from_static("no-store");
-            response.headers_mut().insert(CACHE_CONTROL, no_store);
-            response
-        } else {
-            text(status, format!("ringpost: {self}\n"))
+        let mut response = match source {
+            Some(source) if status.is_server_error() => self.to_event_stream(source),
+            // The prefix tells our errors from the app's.
+            _ => text(status, format!("ringpost: {self}\n")),
         };
         let (name, value) = match self {
             Self::Unauthorized => (WWW_AUTHENTICATE, "Bearer"),

@@ -35,7 +35,7 @@ use crate::holder::Hold;
 use crate::lease::Lease;
 use crate::peers::{Call, Offer, Peers};
 use crate::rules::headers::{
-    CLOSE, has_event_stream, is_last_message, prepare_response, wants_event_stream,
+    CLOSE, EventSource, has_event_stream, is_last_message, prepare_response, wants_event_stream,
 };
 use crate::rules::reuse::{Reuse, Usage, has_body};
 use crate::rules::search::Search;
@@ -273,6 +273,7 @@ impl Forwarder {
         let (method, headers) = (request.method(), request.headers());
         let is_handshake = headers.contains_key(UPGRADE);
         let wants_events = wants_event_stream(method, headers);
+        let event_source = EventSource::of(method, headers);
         let reuse = if route.upstream.is_single_use {
             Reuse::Nobody
         } else {
@@ -295,11 +296,14 @@ impl Forwarder {
         lease.hold.iter().for_each(Hold::mark_used);
         let mut response = tokio::select! {
             biased;
-            () = lease.overdue(wants_events) => {
+            () = lease.overdue(event_source.is_some()) => {
                 let cause = self.cause(lease, lease.why_revoked());
                 let error = Error::Failed("its key moved before it responded", cause);
                 // For an event stream, this is a normal end.
-                return if wants_events { Ok(error.to_response(true).into()) } else { Err(error) };
+                return match event_source {
+                    Some(_) => Ok(error.to_response(event_source).into()),
+                    None => Err(error),
+                };
             }
             response = self.transmit(&mut route.upstream, lease, request) => response?,
         };

@@ -9,7 +9,7 @@ use std::io::Write as _;
 use std::net::IpAddr;
 
 use hyper::header::{
-    ACCEPT, CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, HOST, HeaderName, HeaderValue,
+    ACCEPT, CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, HOST, HeaderName, HeaderValue, ORIGIN,
     TRANSFER_ENCODING, UPGRADE,
 };
 use hyper::http::{request, response};
@@ -149,6 +149,21 @@ pub fn wants_websocket(headers: &HeaderMap) -> bool {
 /// Returns whether a request is for server-sent events, as from a browser's `EventSource`.
 pub fn wants_event_stream(method: &Method, headers: &HeaderMap) -> bool {
     method == Method::GET && tokens(headers, &ACCEPT).any(is_event_stream)
+}
+
+/// A request that may be from a browser's `EventSource`, which gives up after any error status.
+#[derive(Debug)]
+pub struct EventSource {
+    /// Set if the page has another origin.
+    pub origin: Option<HeaderValue>,
+}
+
+impl EventSource {
+    pub fn of(method: &Method, headers: &HeaderMap) -> Option<Self> {
+        wants_event_stream(method, headers).then(|| Self {
+            origin: headers.get(ORIGIN).cloned(),
+        })
+    }
 }
 
 /// Returns whether a response consists of server-sent events.

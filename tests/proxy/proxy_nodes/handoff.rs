@@ -187,6 +187,24 @@ fn an_event_stream_ends_at_once_and_never_with_an_error_status() {
 }
 
 #[test]
+fn a_substitute_event_stream_is_readable_from_any_origin_and_reveals_nothing() {
+    let mut proxies = Proxies::reserve(2, &[DELAY_FLAG]).started();
+    let key = proxies.key_of(1);
+    let headers = format!("{EVENTS}Origin: https://a.example\r\n");
+    let open = |entry| proxies.manual((entry, &key, 1), "GET", &headers);
+    let broken = [0, 1].map(|entry| open(entry).0);
+    let [(forwarded, _app), (local, _other_app)] = [0, 1].map(open);
+    proxies.cluster.signal(&[1], Signal::Terminate);
+    for mut client in broken.into_iter().chain([forwarded, local]) {
+        let response = client.response();
+        let allowed = ["origin", "credentials"];
+        let allowed = allowed.map(|it| response.header(&format!("access-control-allow-{it}")));
+        assert_eq!(allowed, ["https://a.example", "true"]);
+        assert_eq!((response.status(), &*response.body), (200, ""));
+    }
+}
+
+#[test]
 fn without_rebalancing_keys_stay_and_the_admin_port_follows_them() {
     let (mut proxies, keys) = before_n3_joins(&["--rebalance=never", "--handoff-delay=0s"]);
     let [open, idle, pushed, unused, ..] = &keys.moving[..] else {
