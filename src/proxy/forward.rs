@@ -35,7 +35,7 @@ use crate::holder::Hold;
 use crate::lease::Lease;
 use crate::peers::{Call, Offer, Peers};
 use crate::rules::headers::{
-    CLOSE, EventSource, has_event_stream, is_last_message, prepare_response, wants_event_stream,
+    CLOSE, EventSource, accepts_event_stream, has_event_stream, is_last_message, prepare_response,
 };
 use crate::rules::reuse::{Reuse, Usage, has_body};
 use crate::rules::search::Search;
@@ -272,7 +272,7 @@ impl Forwarder {
         let (lease, counts) = (&route.lease, &self.cluster.metrics.counts);
         let (method, headers) = (request.method(), request.headers());
         let is_handshake = headers.contains_key(UPGRADE);
-        let wants_events = wants_event_stream(method, headers);
+        let accepts_events = accepts_event_stream(headers);
         let event_source = EventSource::of(method, headers);
         let reuse = if route.upstream.is_single_use {
             Reuse::Nobody
@@ -329,7 +329,7 @@ impl Forwarder {
                     // The rest of the request may never be read, and hyper would close silently.
                     head.headers.insert(CONNECTION, CLOSE);
                 }
-                let is_event_stream = wants_events && has_event_stream(&head);
+                let is_event_stream = accepts_events && has_event_stream(&head);
                 let body = self.stream(route, reuse, body, is_event_stream, summary, reset);
                 Response::from_parts(head, body).into()
             }

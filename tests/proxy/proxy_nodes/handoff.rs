@@ -205,6 +205,33 @@ fn a_substitute_event_stream_is_readable_from_any_origin_and_reveals_nothing() {
 }
 
 #[test]
+fn a_posted_event_stream_ends_at_once_but_keeps_its_errors() {
+    let mut proxies = Proxies::reserve(2, &[DELAY_FLAG]).started();
+    let key = proxies.key_of(1);
+    let post = |entry| proxies.manual((entry, &key, 1), "POST", EVENTS);
+    for entry in [0, 1] {
+        let (mut client, app) = post(entry);
+        drop(app);
+        assert_eq!(client.response().status(), 502);
+    }
+    let streaming = [0, 1].map(post).map(|(mut client, mut app)| {
+        app.send(format!("{EVENT_STREAM}{CHUNKED}\r\n"));
+        assert_eq!(client.head().unwrap().status(), 200);
+        (client, app)
+    });
+    let unanswered = [0, 1].map(post);
+    proxies.cluster.signal(&[1], Signal::Terminate);
+    for (mut client, _app) in streaming {
+        assert_eq!(client.chunk().unwrap(), None);
+    }
+    // Until the app responds with a stream, it is a request like any other.
+    for (mut client, mut app) in unanswered {
+        app.send("HTTP/1.1 204 No Content\r\n\r\n");
+        assert_eq!(client.response().status(), 204);
+    }
+}
+
+#[test]
 fn without_rebalancing_keys_stay_and_the_admin_port_follows_them() {
     let (mut proxies, keys) = before_n3_joins(&["--rebalance=never", "--handoff-delay=0s"]);
     let [open, idle, pushed, unused, ..] = &keys.moving[..] else {
