@@ -3,6 +3,8 @@
 use std::fmt;
 use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::path::PathBuf;
+use std::sync::mpsc;
+use std::thread;
 use std::time::Duration;
 
 use clap::Args;
@@ -13,6 +15,9 @@ use ringpost_base::id::{NODE_ID_BYTES_MAX, NodeId};
 
 use crate::rules::holds::Timing;
 use crate::rules::key::{InvalidSource, KeySource};
+
+/// How long startup waits for the seeds' names. A resolver that is down takes 10 s or more for each.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The flags of `ringpost proxy`.
 #[derive(Debug, Args)]
@@ -178,11 +183,11 @@ impl ProxyConfig {
                 reason,
             ));
         }
-        self.check_peer_address()
+        Ok(())
     }
 
     /// Rejects a loopback peer address if a seed is on another machine, which could never call it.
-    fn check_peer_address(&self) -> Result<(), ConfigError> {
+    pub(crate) fn check_peer_address(&self) -> Result<(), ConfigError> {
         let (flag, peer) = match &self.node.advertise_peer {
             Some(peer) => ("advertise-peer", peer.clone()),
             None => ("peer-listen", self.node.peer_listen.to_string()),
@@ -194,8 +199,7 @@ impl ProxyConfig {
         if !address.is_ok_and(|address| address.ip().to_canonical().is_loopback()) {
             return Ok(());
         }
-        let mut seeds = self.node.seeds.iter();
-        let Some(seed) = seeds.find(|seed| is_remote(seed)) else {
+        let Some(seed) = find_in_time(&self.node.seeds, is_remote) else {
             return Ok(());
         };
         let reason = format!(
@@ -211,6 +215,18 @@ impl ProxyConfig {
         let peer = advertised.unwrap_or_else(|| bound.to_string());
         self.id.clone().unwrap_or_else(|| default_id(&peer))
     }
+}
+
+/// Returns a seed that passes a blocking test within [`LOOKUP_TIMEOUT`].
+fn find_in_time(seeds: &[String], test: fn(&str) -> bool) -> Option<String> {
+    let (sender, found) = mpsc::channel();
+    for seed in seeds {
+        let (seed, sender) = (seed.clone(), sender.clone());
+        // A lookup cannot be canceled, so its thread is left to finish.
+        let _ = thread::Builder::new().spawn(move || test(&seed).then(|| sender.send(seed)));
+    }
+    drop(sender);
+    found.recv_timeout(LOOKUP_TIMEOUT).ok()
 }
 
 /// Returns whether `host:port` resolves, and to no loopback address.
@@ -232,6 +248,19 @@ fn default_id(peer: &str) -> NodeId {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_lookup_that_hangs_neither_blocks_startup_nor_hides_another_seed() {
+        let test = |seed: &str| {
+            while seed == "hangs" {
+                thread::park();
+            }
+            true
+        };
+        let seeds = ["hangs", "remote"].map(str::to_owned);
+        assert_eq!(find_in_time(&seeds[..1], test), None);
+        assert_eq!(find_in_time(&seeds, test).as_deref(), Some("remote"));
+    }
 
     #[test]
     fn any_peer_address_makes_a_valid_id() {

@@ -75,9 +75,10 @@ pub struct ProxyNode {
 
 impl ProxyNode {
     /// Validates the configuration and the files that it refers to, without binding any address.
-    /// Returns the node's ID.
+    /// Unlike [`Self::start`], it also looks up the seeds. Returns the node's ID.
     pub fn check(config: &ProxyConfig) -> Result<NodeId, ConfigError> {
         config.check()?;
+        config.check_peer_address()?;
         let id = config.node_id(config.node.peer_listen);
         Trust::load(&id, &config.node).map(|_| id)
     }
