@@ -65,7 +65,8 @@ pub fn is_a_proxy(node: &Target) -> String {
 pub fn explain(error: &Error, has_credential: bool) -> String {
     const ADDRESS_HINT: &str = "returned 404 Not Found: locate, send and bench need the node's \
                                 client address (--listen), and other commands need its admin \
-                                address (--admin-listen)";
+                                address (--admin-listen). On a proxy node, locate needs the admin \
+                                address too";
     const CREDENTIAL_HINT: &str = "returned 401 Unauthorized: pass a user token with --token or \
                                    RINGPOST_TOKEN, or, for the admin port, an API key with \
                                    --api-key-file";

@@ -154,6 +154,9 @@ fn serve(
         if request.target().starts_with("/crash") {
             return stream.shutdown(Shutdown::Both);
         }
+        if request.target().starts_with("/locate?user=missing") {
+            return stream.write_all(b"HTTP/1.1 404 Not Found\r\nConnection: close\r\n\r\n");
+        }
         if request.header("upgrade") == "websocket" {
             return echo(name, state, wire, &request);
         }

@@ -16,6 +16,19 @@ const INVALID: &str = "?room=1&room=2&token=secret";
 
 /// The other cases run while the first waits 10 s for its 503.
 #[test]
+fn locate_on_the_client_port_points_to_the_admin_port() {
+    let proxies = Proxies::reserve(1, &[]).started();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_ringpost"));
+    let node = format!("--node={}", proxies.node(0).listen);
+    let output = command.args(["locate", "missing", &node]).output().unwrap();
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(
+        error.contains("On a proxy node, locate needs the admin"),
+        "{error}"
+    );
+}
+
+#[test]
 fn a_node_explains_every_error() {
     let cases: [(usize, Case); 6] = [
         (2, a_503_names_the_app_that_is_gone),
