@@ -45,7 +45,7 @@ pub mod seeds;
 mod tests;
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
+use std::collections::{BTreeMap, BinaryHeap, VecDeque};
 use std::fmt::Display;
 use std::net::IpAddr;
 use std::num::{NonZeroU8, NonZeroUsize};
@@ -115,6 +115,8 @@ const STALL_THRESHOLD: Duration = Duration::from_millis(100);
 /// How long after a member returns or joins to ignore its reports that other nodes are down. By then
 /// the network partition has healed, and the member has reached those nodes itself.
 const DISTRUST_RETURNED_FOR: Duration = Duration::from_secs(10);
+/// How long it takes for a suspicion to reach a healthy member, and for its refutation to return.
+const REFUTATION_TIME: Duration = GOSSIP_INTERVAL.saturating_mul(3);
 /// Maximum clock skew between nodes, in milliseconds. Generations further in the future are
 /// rejected, because a restarted node could not supersede them.
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
@@ -246,8 +248,10 @@ struct RecordFilter {
     rejected: Option<Rejected>,
     /// The processes that were recently down, suspect or joining, and when each last was.
     distrusted: BTreeMap<(NodeId, Generation), Duration>,
-    /// The members that this node currently suspects.
-    suspects: BTreeSet<NodeId>,
+    /// The members that this node currently suspects, and since when.
+    suspects: BTreeMap<NodeId, Duration>,
+    /// When the last event happened.
+    now: Duration,
     /// The processes that no successor may replace yet. See [`Policy::waits_for_draining`].
     draining: BTreeMap<NodeId, Generation>,
     /// The probe that the current event has sent, and the one whose response it has received. foca
@@ -268,7 +272,8 @@ impl RecordFilter {
             unix_ms: None,
             rejected: None,
             distrusted: BTreeMap::new(),
-            suspects: BTreeSet::new(),
+            suspects: BTreeMap::new(),
+            now: Duration::ZERO,
             draining: BTreeMap::new(),
             probe_sent: None,
             probe_acked: None,
@@ -337,10 +342,12 @@ impl RecordFilter {
             .filter(|it| it.state != MemberState::Alive || it.standing != Standing::FULL);
         self.distrusted
             .extend(unsettled.map(|member| ((member.id.clone(), member.generation), now)));
+        self.now = now;
+        let since = |id| self.suspects.get(id).copied().unwrap_or(now);
         self.suspects = members
             .iter()
             .filter(|member| member.state == MemberState::Suspect)
-            .map(|member| member.id.clone())
+            .map(|member| (member.id.clone(), since(&member.id)))
             .collect();
     }
 
@@ -357,8 +364,10 @@ impl RecordFilter {
             State::Down if *subject == self.identity.id => false,
             State::Down => {
                 let process = (sender.id.clone(), sender.generation);
-                // A real failure is preceded by a suspicion.
-                !self.suspects.contains(subject)
+                // A real failure is preceded by a suspicion that its subject had time to refute. When
+                // a partition heals, the sender's suspicion can arrive just ahead of its verdict.
+                let since = self.suspects.get(subject);
+                since.is_none_or(|since| self.now < *since + REFUTATION_TIME)
                     && (sender.standing != Standing::FULL || self.distrusted.contains_key(&process))
             }
         }

@@ -165,6 +165,19 @@ fn a_node_that_has_not_joined_starts_an_exchange_with_the_first_caller() {
 }
 
 #[test]
+fn a_returning_member_cannot_back_its_verdict_with_a_fresh_suspicion() {
+    let suspect = |id| Record::new(node(id, 1), 0, State::Suspect);
+    let mut membership = membership("n1", 1);
+    receive(&mut membership, "n2", vec![suspect("n3")]);
+    receive(&mut membership, "n3", vec![suspect("n2")]);
+    receive(&mut membership, "n3", vec![Record::down(node("n2", 1))]);
+    assert_eq!(state(&membership, "n2"), Some(MemberState::Suspect));
+    membership.on_timeout(NOW + REFUTATION_TIME);
+    receive(&mut membership, "n3", vec![Record::down(node("n2", 1))]);
+    assert_eq!(state(&membership, "n2"), Some(MemberState::Down));
+}
+
+#[test]
 fn an_exchange_marks_a_known_member_as_down() {
     let mut membership = membership("n1", 1);
     receive(&mut membership, "n2", vec![Record::alive(node("n3", 1))]);
