@@ -3,7 +3,7 @@
 //! A node starts out of the ring. It enters once it has [joined](Cluster::join), a peer has reached
 //! it, and its app has passed a check.
 
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard};
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -51,6 +51,8 @@ pub struct Cluster {
     pub me: NodeId,
     /// The latest view whose ring has been built.
     views: watch::Sender<Arc<View>>,
+    /// Gossip's own views, which can be ahead of that.
+    gossip_views: OnceLock<watch::Receiver<Arc<View>>>,
     pub holder: Arc<Holder>,
     /// Tracks what a stopping node waits for: client connections, requests and WebSockets.
     pub in_progress: TaskTracker,
@@ -78,6 +80,7 @@ impl Cluster {
         Self {
             me: view.me.clone(),
             views: watch::Sender::new(view),
+            gossip_views: OnceLock::new(),
             holder: Holder::new(holds),
             in_progress: TaskTracker::new(),
             has_stopped_routing: SetOnce::new(),
@@ -107,6 +110,7 @@ impl Cluster {
     /// Publishes gossip's views. Building a ring takes milliseconds, so it must not happen on the
     /// threads that forward.
     pub async fn follow(&self, mut gossip: watch::Receiver<Arc<View>>) {
+        let _ = self.gossip_views.set(gossip.clone());
         while gossip.changed().await.is_ok() {
             let view = Arc::clone(&gossip.borrow_and_update());
             let holder = Arc::clone(&self.holder);
@@ -318,7 +322,8 @@ impl Host for Cluster {
 
     fn admit(&self, _: &PeerGate, peer: &Candidate<'_>) -> Result<(), Status> {
         let id = &peer.id.node;
-        if is_early_successor(&self.view(), peer.id) {
+        let views = self.gossip_views.get();
+        if views.is_some_and(|views| is_early_successor(&views.borrow(), peer.id)) {
             let reason = format!("the previous process of {id} is still handing off its keys");
             return Err(Status::already_exists(reason));
         }

@@ -332,7 +332,7 @@ impl RecordFilter {
     fn observe(&mut self, now: Duration, members: &[Member], policy: Policy) {
         self.draining = members
             .iter()
-            .filter(|it| policy.waits_for_draining && it.draining && it.state != MemberState::Down)
+            .filter(|it| policy.waits_for_draining && it.is_handing_off())
             .map(|member| (member.id.clone(), member.generation))
             .collect();
         self.distrusted
@@ -579,8 +579,8 @@ pub struct Policy {
     /// Whether a node that has yet to join exits when a newer process with its ID calls it. By
     /// default, it concludes that the clock has gone backward, and supersedes that process.
     pub yields_before_joining: bool,
-    /// Whether a member that is draining keeps its ID until it is down. By default, a newer process
-    /// replaces it at once.
+    /// Whether a member that [is handing off](Member::is_handing_off) keeps its ID. By default, a
+    /// newer process replaces it at once.
     pub waits_for_draining: bool,
 }
 
@@ -1051,7 +1051,8 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         }
         let by = record.id().generation;
         let peer = Arc::clone(&record.id().peer);
-        let is_rival = first_hand && self.policy.yields_before_joining;
+        // A node that is stopping must not take its ID back from its successor.
+        let is_rival = (first_hand || own.draining) && self.policy.yields_before_joining;
         let is_predecessor =
             peer == own.peer || record.state() == State::Down || !self.accepted && !is_rival;
         // `by.next()` is `None` for the maximum generation. No clock produces that value, so it

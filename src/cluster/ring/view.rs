@@ -111,6 +111,11 @@ impl Unstable {
 }
 
 impl Member {
+    /// Returns whether it has served, is draining, and is not down yet.
+    pub fn is_handing_off(&self) -> bool {
+        self.standing.is_serving && self.draining && self.state != MemberState::Down
+    }
+
     /// Returns the first record of a process: alive, with full standing, weight 1 and no zone.
     pub fn new(id: NodeId, generation: Generation, peer: &str, url: &str) -> Self {
         Self {

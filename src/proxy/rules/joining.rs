@@ -74,6 +74,8 @@ pub struct Joining {
     seeds: BTreeMap<String, Option<BTreeMap<String, Address>>>,
     /// When this node first waited for another to be reached.
     met_at: Option<Duration>,
+    /// When a seed last said that a predecessor has this node's ID.
+    preceded_at: Duration,
 }
 
 impl Joining {
@@ -82,11 +84,15 @@ impl Joining {
         Self {
             seeds,
             met_at: None,
+            preceded_at: Duration::ZERO,
         }
     }
 
     /// Records the latest reply from each address of a seed.
     pub fn record(&mut self, now: Duration, seed: &str, replies: Vec<(String, SeedReply)>) {
+        if replies.iter().any(|(_, it)| *it == SeedReply::IdInUse) {
+            self.preceded_at = now;
+        }
         let mut known = self.seeds.remove(seed).flatten();
         let update = |(name, reply): (String, SeedReply)| {
             let is_first_round = known.is_none();
@@ -188,8 +194,8 @@ impl Joining {
         if !is_seed {
             return Err(Obstacle::NotASeed);
         }
-        // A sole seed gives a running cluster time to call it.
-        (!addresses.is_empty() || now >= SILENCE)
+        // A sole seed gives a running cluster time to call it, rather than its predecessor.
+        (!addresses.is_empty() || now >= self.preceded_at + SILENCE)
             .then_some(())
             .ok_or(Obstacle::Searching)
     }
@@ -200,9 +206,8 @@ impl Joining {
 /// Membership ignores such a caller's record, whoever passes it on. Rejecting its calls as well tells
 /// it why, and keeps it from declaring down the nodes that ignore it.
 pub fn is_early_successor(view: &View, caller: &PeerId) -> bool {
-    view.member(&caller.node).is_some_and(|it| {
-        it.draining && it.state != MemberState::Down && it.generation < caller.generation
-    })
+    view.member(&caller.node)
+        .is_some_and(|it| it.is_handing_off() && it.generation < caller.generation)
 }
 
 /// Returns the other members that are up.
@@ -300,6 +305,9 @@ mod tests {
             waiting.decide(at(60), &met(&[]), None),
             Err(Obstacle::Predecessor)
         );
+        let mut sole = called(&[SeedReply::IdInUse]);
+        sole.record(at(2), "s0", vec![("s0".into(), node(1))]);
+        assert_eq!(starts_at(&mut sole, &met(&[])), Some(11));
     }
 
     #[test]

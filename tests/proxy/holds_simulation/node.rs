@@ -146,7 +146,11 @@ fn execute_outputs(world: &mut World, pid: Pid) {
                 checker::on_gossip(world, pid, &view);
                 follow(world, pid);
             }
-            Output::Replaced { .. } => panic!("pid {pid} was replaced in mid-handoff"),
+            Output::Replaced { .. } => {
+                let holds = world.nodes[pid].holds.count();
+                assert_eq!(holds, 0, "pid {pid} was replaced in mid-handoff");
+                return kill(world, pid, false);
+            }
         }
     }
     let (node, now) = local(world, pid);
@@ -168,7 +172,7 @@ fn execute_outputs(world: &mut World, pid: Pid) {
 /// Returns whether a process accepts gossip from another.
 fn admits(world: &World, callee: Pid, caller: Pid) -> bool {
     let caller = PeerId::from(&**world.nodes[caller].membership.identity());
-    !is_early_successor(world.nodes[callee].holds.view(), &caller)
+    !is_early_successor(&world.nodes[callee].membership.view(), &caller)
 }
 
 fn exchange(world: &mut World, pid: Pid, target: Target, request: Exchange) {
