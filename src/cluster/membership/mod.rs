@@ -474,7 +474,14 @@ impl<C: foca::Codec<Identity>> foca::Codec<Identity> for FilteringCodec<C> {
         self.sender = header.src.clone();
         let mut record_filter = locked(&self.record_filter);
         let sender = Record::new(header.src.clone(), header.src_incarnation, State::Alive);
-        if !subject.is_none_or(|subject| record_filter.validate(subject))
+        // A node that met our successor first answers every packet with this, so rejoining would
+        // never end. A real verdict also arrives with the next exchange.
+        let is_superseded = header.message == Message::TurnUndead
+            && record_filter
+                .draining
+                .contains_key(&record_filter.identity.id);
+        if is_superseded
+            || !subject.is_none_or(|subject| record_filter.validate(subject))
             || !record_filter.admits(&sender, true)
         {
             // We want to drop this packet, but a codec can only do that by returning an error.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use ringpost_cluster::ring::view::{MemberState, View};
+use ringpost_cluster::ring::view::{Member, MemberState, View};
 use ringpost_proxy::rules::holds::is_counted;
 use ringpost_proxy::rules::target::owner;
 
@@ -113,6 +113,12 @@ pub fn on_timeout(world: &mut World, request: Request) {
 
 /// Checks that a running node is declared down only because of a fault.
 pub fn on_gossip(world: &World, pid: Pid, view: &View) {
+    let may_rejoin = world.checker.is_faulty || !view.me().is_some_and(Member::is_handing_off);
+    let has_rejoined = view.rejoins != world.nodes[pid].holds.view().rejoins;
+    assert!(
+        may_rejoin || !has_rejoined,
+        "pid {pid} rejoins in mid-handoff"
+    );
     for member in view
         .members
         .iter()
@@ -120,7 +126,16 @@ pub fn on_gossip(world: &World, pid: Pid, view: &View) {
     {
         let other = &world.nodes[usize::try_from(member.generation.0 - 1).expect("a pid")];
         let has_left = !other.is_running || other.membership.next_deadline().is_none();
-        let has_cause = has_left || world.checker.is_faulty;
+        // A starting node that met this process's successor first does not answer it.
+        let own = world.nodes[pid].membership.identity();
+        let is_successor = |it: &Member| it.generation > own.generation;
+        let is_ignored = !member.standing.is_serving
+            && other
+                .membership
+                .view()
+                .member(&own.id)
+                .is_some_and(is_successor);
+        let has_cause = has_left || is_ignored || world.checker.is_faulty;
         assert!(has_cause, "pid {pid} falsely declares {} down", member.id);
     }
 }
