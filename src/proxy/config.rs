@@ -252,8 +252,10 @@ mod tests {
     #[test]
     fn a_lookup_that_hangs_neither_blocks_startup_nor_hides_another_seed() {
         let test = |seed: &str| {
-            while seed == "hangs" {
-                thread::park();
+            if seed == "hangs" {
+                loop {
+                    thread::park();
+                }
             }
             true
         };

@@ -170,9 +170,9 @@ fn execute_outputs(world: &mut World, pid: Pid) {
 }
 
 /// Returns whether a process accepts gossip from another.
-fn admits(world: &World, callee: Pid, caller: Pid) -> bool {
-    let caller = PeerId::from(&**world.nodes[caller].membership.identity());
-    !is_early_successor(&world.nodes[callee].membership.view(), &caller)
+fn admits(world: &World, to: Pid, from: Pid) -> bool {
+    let caller = PeerId::from(&**world.nodes[from].membership.identity());
+    !is_early_successor(&world.nodes[to].membership.view(), &caller)
 }
 
 fn exchange(world: &mut World, pid: Pid, target: Target, request: Exchange) {
@@ -355,7 +355,7 @@ pub fn stop(world: &mut World, pid: Pid, restarts: bool) {
             // The others must have heard that this one is stopping, or it counts as a crash.
             let delay = ms(300) + world.up_to(secs(2));
             world.after(delay, pid, move |world| {
-                start(world, world.nodes[pid].machine)
+                start(world, world.nodes[pid].machine);
             });
         }
         leave_when_drained(world, pid, restarts);

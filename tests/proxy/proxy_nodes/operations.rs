@@ -83,7 +83,7 @@ fn a_client_that_gives_up_leaves_a_trace(proxies: Proxies) {
     let socket = patient.0.get_ref();
     socket
         .set_read_timeout(Some(2 * SECOND + SECOND / 10))
-        .unwrap();
+        .expect("the socket is open");
     assert!(patient.head().is_err());
     drop(patient);
     let fields = warning(&proxies, 499, "/manual", &key, "n2");
