@@ -3,6 +3,7 @@
 //! Nothing here depends on the state of a whole partition.
 
 pub(crate) mod archive;
+pub(crate) mod body;
 pub(crate) mod budget;
 pub(crate) mod data;
 pub(crate) mod entry;
@@ -33,6 +34,7 @@ pub use self::archive::{
     Activation, ArchivedRoom, Checkpoint, ListRow, Outline, ReadMark, RoomHash, RoomImage,
     Sequence, Stub, SyncState,
 };
+pub use self::body::{BODY_DEPTH_MAX, BodyError, check_body, check_body_limits};
 pub use self::budget::{Account, Budget, FeedUsage, Shortage, Usage};
 pub use self::data::{Alerts, Data, MEMBER_DATA_BYTES_MAX, Prefs, PrefsPatch, ROOM_DATA_BYTES_MAX};
 pub use self::entry::{Arrival, Entry};

@@ -35,8 +35,9 @@ pub mod room;
 mod shared;
 mod tags;
 
+pub use ringpost_chat::{BODY_DEPTH_MAX, BodyError, check_body, check_body_limits};
+
 pub(crate) use self::body::optional_info;
-pub use self::body::{BODY_DEPTH_MAX, BodyError, check_body, check_body_limits};
 pub use self::codec::{Abort, ClientProtocol, Decoded, Input};
 pub use self::event::{EVENTS_DROPPED, Event, Reason, Subscribed, Welcome};
 pub use self::mentions::MentionList;

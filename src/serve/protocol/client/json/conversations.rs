@@ -11,7 +11,7 @@ use utoipa::ToSchema;
 
 use super::fields::{Fields, Text};
 use super::objects::{CheckedJson, MessageObject, PositionFields, PrefsFields};
-use crate::client::body::check_body;
+use crate::client::check_body;
 use crate::client::conversation::{
     Conversation, Conversations, MemberOptions, MemberPage, MemberUpdate, RoomCursor,
 };

@@ -11,7 +11,7 @@ use serde_json::value::RawValue;
 
 use super::conversations::prefs_patch;
 use super::fields::{Fields, Text, as_string};
-use crate::client::body::check_body_limits;
+use crate::client::check_body_limits;
 use crate::client::conversation::{
     ENTRIES_MAX, MembersQuery, NAMED_ROOMS_MAX, NOT_A_CURSOR, RoomCursor, RoomSelection, RoomsQuery,
 };
