@@ -27,7 +27,23 @@ pub fn summary(archive: &Value) -> Vec<String> {
              unavailable"
         ));
     }
+    lines.extend(awaiting_import(archive));
     lines
+}
+
+/// Returns the line that names the partly imported rooms, if there are any.
+pub fn awaiting_import(archive: &Value) -> Option<String> {
+    let rooms: Vec<_> = archive["awaiting_import"]
+        .as_array()?
+        .iter()
+        .map(text)
+        .collect();
+    (!rooms.is_empty()).then(|| {
+        format!(
+            "import    unfinished in {}; if it was interrupted, run `ringpost import` again",
+            rooms.join(", ")
+        )
+    })
 }
 
 /// Returns the safe action, the destructive alternative and what that would lose, if the archive is

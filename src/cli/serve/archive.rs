@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use hyper::Request;
 
-use crate::cli::archive_status::{advice, summary};
+use crate::cli::archive_status::{advice, awaiting_import, summary};
 
 use super::args::ArchiveArgs;
 use super::request::{Attempt, attempt, get_serve_cluster};
@@ -58,6 +58,13 @@ async fn accept(query: &AdminQuery) -> CommandResult {
         for room in loss["rooms"].as_array().into_iter().flatten() {
             print(&printable(&format!("gave up   {}", text(room))));
         }
+    }
+    // An operator may have expected this command to open those rooms.
+    if !query.json
+        && let Ok(cluster) = get_serve_cluster(query).await
+        && let Some(line) = awaiting_import(&cluster["archive"])
+    {
+        print(&printable(&line));
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -85,6 +85,11 @@ impl Archive {
         locked(&self.shared.behind).len()
     }
 
+    /// Returns the rooms whose import was unfinished at the last [survey](store::Survey::importing).
+    pub fn awaiting_import(&self) -> Vec<RoomName> {
+        locked(&self.shared.awaiting_import).clone()
+    }
+
     /// Returns who owned the archive when this node last checked.
     pub fn standing(&self) -> Standing {
         self.shared.ownership.standing()

@@ -114,6 +114,22 @@ impl From<&RoomName> for Wanted {
     }
 }
 
+/// Fails unless the archive has all of a room. Accepting a loss never opens a partly imported one,
+/// because the rest of the import could neither follow nor replace what its members would write.
+fn check_complete(
+    room: &RoomName,
+    archived: &ArchivedRoom,
+    is_loss_accepted: bool,
+) -> ArchiveResult<()> {
+    if archived.is_importing() {
+        Err(ArchiveError::Importing(room.clone()))
+    } else if archived.is_missing() && !is_loss_accepted {
+        Err(ArchiveError::Missing(room.clone()))
+    } else {
+        Ok(())
+    }
+}
+
 /// A load that waits to share a query, and where to send its result. `None` is a failure.
 type WaitingLoad = (LoadQuery, CpuCounter, oneshot::Sender<Option<ArchivedRoom>>);
 
@@ -342,17 +358,16 @@ impl<'a> Reader<'a> {
                     let Some(archived) = self.load_in_batch(&wanted).await else {
                         break;
                     };
-                    let is_partial = archived.is_missing() || archived.is_importing();
-                    let is_missing = is_partial && !wanted.is_loss_accepted;
+                    let complete = check_complete(room, &archived, wanted.is_loss_accepted);
                     let is_stranger = member.as_ref().is_some_and(|it| !archived.has_member(it));
-                    if is_missing || is_stranger {
+                    if complete.is_err() || is_stranger {
                         let is_overtaken = port.begin_load(room)? != Load::Read(ticket);
                         if is_overtaken && Instant::now() < deadline {
                             continue;
                         } else if is_overtaken {
                             break;
-                        } else if is_missing {
-                            self.shared.report(&ArchiveError::Missing(room.clone()));
+                        } else if let Err(error) = complete {
+                            self.shared.report(&error);
                             break;
                         }
                         return Err(Outcome::NoMember);
@@ -607,9 +622,7 @@ impl<'a> Reader<'a> {
             (Load::Done, _) => None,
             (Load::Read(_), StreamKey::Room(room)) => {
                 let loaded = self.load(&[room.into()]).await?.remove(0)?;
-                if loaded.is_missing() || loaded.is_importing() {
-                    return Err(ArchiveError::Missing(room.clone()).into());
-                }
+                check_complete(room, &loaded, false)?;
                 Some(port.read_stream(stream, |ctx, view| {
                     Ok(archived::unpack(ctx, stream, loaded, view.replica.end()))
                 })?)

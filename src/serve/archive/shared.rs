@@ -38,6 +38,8 @@ pub(super) struct Shared {
     pub last_write: Mutex<Option<(PartitionId, Sequence)>>,
     /// The partitions of all nodes that the database has lost writes of, as of the last survey.
     pub behind: Mutex<BTreeSet<PartitionId>>,
+    /// See [`Survey::importing`](super::store::Survey::importing).
+    pub awaiting_import: Mutex<Vec<RoomName>>,
     /// The unsynced partitions that requests are waiting for.
     pub wanted_partitions: Mutex<BTreeSet<PartitionId>>,
     /// Notified when there is a wanted partition or an import's write.
@@ -68,6 +70,7 @@ impl Shared {
             ownership: Ownership::default(),
             last_write: Mutex::default(),
             behind: Mutex::default(),
+            awaiting_import: Mutex::default(),
             wanted_partitions: Mutex::default(),
             sync_wanted: Notify::new(),
             importing: tokio::sync::Mutex::default(),
@@ -113,7 +116,11 @@ impl Shared {
             ),
             ArchiveError::Missing(_) => (
                 "missing",
-                "a passive conversation is unreachable until the database has been restored, its interrupted import is run again, or an operator runs `ringpost archive --accept-loss`",
+                "a passive conversation is unreachable until the database has been restored, or an operator runs `ringpost archive --accept-loss`",
+            ),
+            ArchiveError::Importing(_) => (
+                "importing",
+                "a conversation is unreachable until its import is complete; if that was interrupted, run `ringpost import` again",
             ),
             ArchiveError::Mismatch => (
                 "mismatch",

@@ -30,6 +30,8 @@ pub const LIST_BYTES_MAX: usize = 8 * 1024 * 1024;
 pub const UNLISTED_MAX: usize = 1000;
 /// Number of a room's newest messages that [`ArchiveStore::numbers`] covers.
 pub const NUMBERS_MAX: usize = 4096;
+/// Maximum number of rooms in [`Survey::importing`].
+pub const IMPORTING_MAX: usize = 200;
 
 tokio::task_local! {
     /// Where an embedded database adds the CPU time of the calls in this scope.
@@ -54,8 +56,11 @@ pub enum ArchiveError {
     #[error("{0}")]
     Blocked(String),
     /// The database lacks some or all of a passive room.
-    #[error("it lacks the conversation {0}, or an import of it is unfinished")]
+    #[error("it lacks the conversation {0}")]
     Missing(RoomName),
+    /// An import has yet to write the rest of a passive room.
+    #[error("the import of the conversation {0} is unfinished")]
+    Importing(RoomName),
     /// Another session has locked one of the batch's rows.
     #[error("another session has locked a row")]
     Locked,
@@ -108,6 +113,9 @@ pub struct Survey {
     pub messages_table: u64,
     /// Whether any room is [stale](ArchiveStore::stale_rooms).
     pub has_stale_rooms: bool,
+    /// The first [`IMPORTING_MAX`] rooms [whose import is unfinished](ArchivedRoom::is_importing),
+    /// in byte order.
+    pub importing: Vec<RoomName>,
 }
 
 /// A room to [load](ArchiveStore::load).

@@ -462,6 +462,7 @@ impl Writer<'_> {
         // From here on, the flags keep readers away from whatever is missing.
         locked(&self.shared.last_write)
             .take_if(|(partition, sequence)| found.of(*partition) < *sequence);
+        *locked(&self.shared.awaiting_import) = survey.importing;
         if survey.has_stale_rooms {
             self.shared.has_stale_rooms.notify_one();
         }
@@ -539,9 +540,10 @@ impl Found {
 fn response_to(error: &ArchiveError, events: &[Logged]) -> Response {
     let is_expendable = |logged: &Logged| logged.event.is_expendable(Consumer::Archive);
     match error {
-        ArchiveError::Unavailable { .. } | ArchiveError::Mismatch | ArchiveError::Missing(_) => {
-            Response::Unreachable
-        }
+        ArchiveError::Unavailable { .. }
+        | ArchiveError::Mismatch
+        | ArchiveError::Missing(_)
+        | ArchiveError::Importing(_) => Response::Unreachable,
         ArchiveError::Rejected(_) if events.iter().all(is_expendable) => Response::Rejected,
         // The queue isolates the failing event, so that only its stream waits.
         ArchiveError::Locked => Response::Blocked,

@@ -95,6 +95,8 @@ class ClusterArchive(TypedDict):
     """The cluster that the database belongs to. Absent unless `state` is `other_cluster`."""
     partitions_behind: int
     """The number of partitions in the cluster whose writes the database has lost. Their passive conversations and archived history are unavailable."""
+    awaiting_import: list[str]
+    """The names of up to 200 conversations that are unreachable until their import is complete."""
 
 
 class ClusterConflict(TypedDict):

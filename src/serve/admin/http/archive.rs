@@ -35,6 +35,9 @@ pub(super) struct ArchiveStatus {
     /// The number of partitions in the cluster whose writes the database has lost. Their passive
     /// conversations and archived history are unavailable.
     partitions_behind: usize,
+    /// The names of up to 200 conversations that are unreachable until their import is complete.
+    #[schema(value_type = Vec<String>)]
+    awaiting_import: Vec<RoomName>,
 }
 
 #[derive(Serialize, ToSchema)]
@@ -100,6 +103,7 @@ impl ArchiveStatus {
             state,
             owner,
             partitions_behind: archive.partitions_behind(),
+            awaiting_import: archive.awaiting_import(),
         })
     }
 }

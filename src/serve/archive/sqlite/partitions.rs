@@ -8,7 +8,7 @@ use rusqlite::Row;
 use super::sql::{Sql, number, room_name};
 use crate::batch::Advance;
 use crate::columns::to_bigint;
-use crate::store::{ArchiveError, ArchiveResult, Expected, PartitionStatus, Survey};
+use crate::store::{ArchiveError, ArchiveResult, Expected, IMPORTING_MAX, PartitionStatus, Survey};
 
 fn read_sequence(row: &Row<'_>) -> ArchiveResult<Sequence> {
     Ok(Sequence {
@@ -123,7 +123,14 @@ pub(super) fn survey(sql: Sql<'_>) -> ArchiveResult<Survey> {
             is_behind: row.get(3)?,
         })
     })?;
+    // The condition is that of the index `importing_rooms`.
+    let importing = "SELECT room FROM room_rows
+        WHERE key = 'table:import' || char(10) AND instr(encoded, x'69735f636f6d706c657465c2') > 0
+        ORDER BY room LIMIT ?1";
     Ok(Survey {
+        importing: sql.all(importing, [to_bigint(IMPORTING_MAX)], |row| {
+            room_name(row, 0)
+        })?,
         partitions,
         // Only a PostgreSQL operator has a reason to replace the table.
         messages_table: 0,

@@ -123,6 +123,10 @@ CREATE TABLE room_rows (
     UNIQUE (room, key)
 ) STRICT;
 
+-- The rooms whose import is unfinished. The bytes are `is_complete: false` in MessagePack.
+CREATE INDEX importing_rooms ON room_rows (room)
+    WHERE key = 'table:import' || char(10) AND instr(encoded, x'69735f636f6d706c657465c2') > 0;
+
 CREATE TABLE members (
     room TEXT NOT NULL,
     user TEXT NOT NULL,

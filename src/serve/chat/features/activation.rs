@@ -133,14 +133,11 @@ pub fn finish(
     tx: &mut Transaction<'_>,
     name: &RoomName,
     ticket: LoadTicket,
-    mut archived: ArchivedRoom,
+    archived: ArchivedRoom,
 ) -> Result<Reply, Outcome> {
     let room = StreamKey::Room(name.clone());
     if is_overtaken(tx, &room, ticket, &archived) {
         return Err(Outcome::Busy);
-    }
-    for Row { key, state, .. } in &mut archived.rows {
-        import_progress::complete(key, &mut state.value);
     }
     let at = tx.replica().end() + 1;
     let outlines = checkpoint_of(&archived).unwrap_or_default().messages;

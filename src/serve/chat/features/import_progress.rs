@@ -1,9 +1,11 @@
 //! How far the [import](super::import) of a room has come.
 
+use ringpost_common::id::StreamKey;
 use ringpost_replication::Offset;
 use serde::{Deserialize, Serialize};
 
-use crate::model::{ArchivedRoom, Key, Scope, Table, Value, Version, table};
+use crate::model::{ArchivedRoom, Scope, Table, Version, table};
+use crate::state::Replica;
 
 /// The [`Stub::top`](crate::Stub::top) of a room that an import may be writing to the database. It
 /// is the highest valid offset, so no reader takes itself to be up to date.
@@ -14,7 +16,7 @@ pub(super) const RESERVED: Offset = (1 << 53) - 1;
 pub(super) struct Progress {
     /// A hash chain over the room's message lines so far, which is 0 before the first one.
     pub digest: u64,
-    /// Whether the room's last line has been imported.
+    /// Whether the room's last line has been imported. The archive's queries look for this name.
     pub is_complete: bool,
 }
 
@@ -34,22 +36,17 @@ impl Progress {
         let state = &room.rows.iter().find(|row| row.key == key)?.state;
         Some((table::decode::<Self>(&state.value)?, state.version))
     }
+
+    /// Returns the version of an active room's last import, if it has had one.
+    pub fn version(replica: &Replica, room: &StreamKey) -> Option<Version> {
+        let state = replica.rows().get(room, &table::key_of::<Self>(&()))?;
+        (!state.value.is_tombstone()).then_some(state.version)
+    }
 }
 
 impl ArchivedRoom {
     /// Returns whether an import has yet to write the room's last line.
     pub fn is_importing(&self) -> bool {
         Progress::of(self).is_some_and(|(progress, _)| !progress.is_complete)
-    }
-}
-
-/// Marks a row as complete if it is a [`Progress`]. The operator has accepted the loss of
-/// the remaining lines, or the room would not be activated.
-pub(super) fn complete(key: &Key, value: &mut Value) {
-    if *key == table::key_of::<Progress>(&())
-        && let Some(mut progress) = table::decode::<Progress>(value)
-    {
-        progress.is_complete = true;
-        *value = table::encode::<Progress>(progress);
     }
 }

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::features::conversation::Conversation;
 use crate::features::conversation::may_have_lost_members;
+use crate::features::import_progress::Progress;
 use crate::features::{read_positions, room_index, tally};
 use crate::model::{
     Data, Details, Grant, Key, MEMBER_DATA_BYTES_MAX, MembershipRecord, Operation, Permissions,
@@ -46,7 +47,8 @@ pub struct UpdateMembers {
     /// Applies to the users in `add`.
     pub grant: Grant,
     pub remove: Vec<UserId>,
-    /// The changes are assigned a higher version than this.
+    /// The changes are assigned a higher version than this. An imported member that does not
+    /// change keeps its version, unless that is lower.
     pub above: Version,
 }
 
@@ -93,7 +95,11 @@ impl Command for UpdateMembers {
         if !self.add.is_empty() {
             tx.append_all(tally::start_tally_operation(tx.replica(), &room, version));
         }
-        let add = |user| add_member_operation(tx.replica(), &room, user, &self.grant, version);
+        let add = |user| {
+            let kept = imported_version(tx.replica(), &room, user, &self.grant);
+            let version = kept.filter(|kept| *kept >= self.above).unwrap_or(version);
+            add_member_operation(tx.replica(), &room, user, &self.grant, version)
+        };
         tx.append_all(self.add.iter().map(add).collect::<Vec<_>>());
 
         if !self.remove.is_empty() {
@@ -327,6 +333,29 @@ fn admit(
         0 => Ok(()),
         bytes => replica.budget().check_backend_fits(bytes),
     }
+}
+
+/// Returns the version of an imported membership that a grant would not change. It must keep that
+/// version, from which a later import learns that nobody has written to it, and how far it has read.
+fn imported_version(
+    replica: &Replica,
+    room: &StreamKey,
+    user: &UserId,
+    grant: &Grant,
+) -> Option<Version> {
+    let imported = Progress::version(replica, room)?;
+    let (member, version) = replica
+        .rows()
+        .member_record(room, &Key::Member(user.clone()))?;
+    let is_unchanged = grant.permissions.is_none_or(|it| it == member.permissions)
+        && grant
+            .hides_history
+            .is_none_or(|it| it == member.hides_history)
+        && grant
+            .data
+            .as_ref()
+            .is_none_or(|it| *it == member.details.data);
+    (is_unchanged && version <= imported).then_some(version)
 }
 
 /// Sends the current state of these memberships to their users' indexes after the commit.

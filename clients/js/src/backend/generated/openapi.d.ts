@@ -766,6 +766,8 @@ export interface components {
                 };
                 /** @description The number of partitions in the cluster whose writes the database has lost. Their passive conversations and archived history are unavailable. */
                 partitions_behind: number;
+                /** @description The names of up to 200 conversations that are unreachable until their import is complete. */
+                awaiting_import: string[];
             };
             /** @description The nodes that this node knows about, including itself. */
             members: components["schemas"]["Member"][];

@@ -132,6 +132,10 @@ CREATE TABLE IF NOT EXISTS ringpost_rows (
     PRIMARY KEY (room, key)
 );
 
+-- The rooms whose import is unfinished. The bytes are `is_complete: false` in MessagePack.
+CREATE INDEX IF NOT EXISTS ringpost_rows_importing ON ringpost_rows (room)
+    WHERE key = E'table:import\n' AND position('\x69735f636f6d706c657465c2'::bytea IN encoded) > 0;
+
 -- The sequence of each ring partition. It is committed together with the partition's events, so it
 -- decreases only if the database is rolled back.
 CREATE TABLE IF NOT EXISTS ringpost_partitions (

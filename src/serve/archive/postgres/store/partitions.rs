@@ -12,7 +12,7 @@ use super::rooms::room_name;
 use super::{DatabaseResult, number};
 use crate::columns::{InvalidRow, from_bigint, to_bigint};
 use crate::postgres::connection::Connection;
-use crate::store::{Expected, PartitionStatus, Survey};
+use crate::store::{Expected, IMPORTING_MAX, PartitionStatus, Survey};
 
 /// Number of parts in which a survey compares the partitions with what it has seen before.
 const BUCKETS: usize = 32;
@@ -115,9 +115,16 @@ pub(super) async fn survey(
     connection: &Connection,
     buckets: &mut Vec<Bucket>,
 ) -> DatabaseResult<Survey> {
-    let general = "
+    // The last condition is that of the index `ringpost_rows_importing`.
+    let general = format!(
+        r"
         SELECT 'ringpost_messages'::regclass::oid,
-            EXISTS (SELECT FROM ringpost_rooms WHERE is_conversation AND is_stale)";
+            EXISTS (SELECT FROM ringpost_rooms WHERE is_conversation AND is_stale),
+            ARRAY(SELECT room FROM ringpost_rows
+                WHERE key = E'table:import\n'
+                    AND position('\x69735f636f6d706c657465c2'::bytea IN encoded) > 0
+                ORDER BY room LIMIT {IMPORTING_MAX})"
+    );
     // Arrays cost both sides much less than thousands of rows.
     let changed = format!(
         "SELECT place, coalesce(checksum, 0), ARRAY(SELECT unnest(numbers))
@@ -133,7 +140,7 @@ pub(super) async fn survey(
     buckets.resize(BUCKETS, Bucket::default());
     let known: Vec<_> = buckets.iter().map(|bucket| bucket.checksum).collect();
     let [general, changed] = connection
-        .snapshot([general, &changed], &[(&known, Type::INT8_ARRAY)])
+        .snapshot([&general, &changed], &[(&known, Type::INT8_ARRAY)])
         .await?;
 
     let status = |numbers: &[i64]| {
@@ -160,7 +167,12 @@ pub(super) async fn survey(
     let mut partitions: Vec<_> = partitions.copied().collect();
     partitions.sort_unstable_by_key(|status| status.partition);
     let general = general.first().ok_or(InvalidRow)?;
+    let importing: Vec<&str> = general.try_get(2)?;
     Ok(Survey {
+        importing: importing
+            .into_iter()
+            .map(room_name)
+            .collect::<Result<_, _>>()?,
         partitions,
         messages_table: general.try_get::<_, u32>(0)?.into(),
         has_stale_rooms: general.try_get(1)?,

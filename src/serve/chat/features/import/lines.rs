@@ -12,7 +12,7 @@ use serde_json::value::RawValue;
 use crate::features::backup::SavedMessage;
 use crate::model::{
     Alerts, Data, MEMBER_DATA_BYTES_MAX, MemberDetails, MembershipRecord, Mentions, MessageFields,
-    Meta, Permissions, Prefs, ROOM_DATA_BYTES_MAX, Reactions, Version,
+    Meta, Permissions, Prefs, ROOM_DATA_BYTES_MAX, Reactions, Version, check_body_limits,
 };
 
 /// How far a timestamp may be ahead of the clock, to allow for skew.
@@ -157,8 +157,15 @@ fn from_json<'a, T: Deserialize<'a>>(line: &'a str) -> Result<T, String> {
     serde_json::from_str(line).map_err(describe)
 }
 
+fn within_limits<'a>(name: &str, json: &'a RawValue) -> Result<&'a str, String> {
+    check_body_limits(json.get()).map_err(|error| format!("invalid `{name}`: {error}"))
+}
+
 fn parse_data(json: Option<&RawValue>, bytes_max: usize) -> Result<Data, String> {
-    let data = json.map_or(Some(Data::default()), |json| Data::parse(json.get()));
+    let data = match json {
+        Some(json) => Data::parse(within_limits("data", json)?),
+        None => Some(Data::default()),
+    };
     data.filter(|data| data.size() <= bytes_max)
         .ok_or_else(|| format!("`data` must be an object of at most {bytes_max} bytes"))
 }
@@ -242,7 +249,7 @@ impl MessageLine<'_> {
                 tags: tags.as_deref().unwrap_or_default(),
                 ..Meta::default()
             },
-            body: self.body.get(),
+            body: within_limits("body", self.body)?,
             ts_ms: self.ts,
             notify: false,
             is_from_backend: true,

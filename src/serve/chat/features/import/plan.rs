@@ -14,7 +14,7 @@ use crate::features::backup::recall::{RecallQuery, Recalled};
 use crate::features::import_progress::Progress;
 use crate::features::room_data;
 use crate::model::{
-    ArchivedRoom, Data, Key, MessageKey, MessageName, MessageRecord, Row, Value, Version,
+    ArchivedRoom, Data, Key, MessageKey, MessageName, MessageRecord, Row, Value, Version, can_grow,
 };
 
 const ERASED: &str = "it has been erased or removed";
@@ -80,16 +80,21 @@ impl Comparison {
             archived,
         } = self;
         let imported = Progress::of(&archived);
-        let is_writable = if let Some((_, version)) = imported {
-            !archived.is_missing() && !archived.rows.iter().any(|row| is_write(row, version))
+        let imported_at = imported.map_or_else(Version::default, |(_, version)| version);
+        let is_intact = if let Some((progress, _)) = imported {
+            // Only an import can open an unfinished room, so it must be able to start over.
+            !archived.is_missing() || portion.replaces && !progress.is_complete
         } else {
             let is_erased = |key| recalled.tombstones.contains_key(key);
-            (!ticket.exists() || ticket.is_reserved())
+            !ticket.has_content
                 && !recalled.has_changes
                 && ![Key::Messages, Key::Members].iter().any(is_erased)
         };
+        let is_writable = is_intact && !archived.rows.iter().any(|row| is_write(row, imported_at));
         let (base, stored) = match imported {
             _ if portion.replaces => (ArchivedRoom::default(), None),
+            // It has nothing but tombstones, which stay in the database.
+            None if is_writable => (ArchivedRoom::default(), None),
             _ => (archived, imported.map(|(progress, _)| progress)),
         };
 
@@ -117,9 +122,10 @@ impl Comparison {
         };
         let mut plan = Plan {
             room: portion.room,
-            // Nobody can have written to a room that is unreachable.
+            // Nobody can have written to a room that is unreachable, but a replacement deletes
+            // messages, so it makes sure.
             unchanged_since: imported
-                .filter(|(it, _)| it.is_complete)
+                .filter(|(it, _)| it.is_complete || portion.replaces)
                 .map(|(_, version)| version),
             discards: portion.replaces && imported.is_some(),
             progress: if is_caught_up { Some(reached) } else { stored },
@@ -345,7 +351,13 @@ impl<'a> Room<'a> {
             self.expired += 1;
             return Ok(false);
         }
-        if saved.message.content_len() > config.message_bytes_max.max(config.open_bytes_max) {
+        // A finished open message looks like any other whose body could have been appended to.
+        let bytes_max = if can_grow(saved.message.body()) {
+            config.message_bytes_max.max(config.open_bytes_max)
+        } else {
+            config.message_bytes_max
+        };
+        if saved.message.content_len() > bytes_max {
             return Err("the message is larger than the cluster allows");
         }
         let kept = self.recalled.unless_removed(saved.clone());

@@ -41,6 +41,8 @@ pub struct Ticket {
     last_change: Offset,
     /// Whether the database may lack some of the room's changes.
     is_changing: bool,
+    /// Whether the room is passive, or has anything in memory but the removals of users.
+    pub(super) has_content: bool,
     /// The memberships of an active room, whose read positions may be ahead of the database's.
     pub(super) members: Vec<Row>,
 }
@@ -50,10 +52,17 @@ impl Ticket {
     pub fn new(view: View<'_>, room: &StreamKey) -> Option<Self> {
         let replica = view.replica;
         let mut members = archived_rows::all(replica, room);
+        let stub = replica.stubs().top(room);
+        let is_removal =
+            |row: &Row| matches!(row.key, Key::Member(_)) && row.state.value.is_tombstone();
+        let has_content = stub.is_some_and(|top| top != RESERVED)
+            || replica.streams().messages(room).next().is_some()
+            || !members.iter().all(is_removal);
         members.retain(|row| matches!(row.key, Key::Member(_)));
         Some(Self {
             term: Term::of(view)?,
-            stub: replica.stubs().top(room),
+            stub,
+            has_content,
             last_change: replica.last_change(room),
             is_changing: replica.feed().lane(Consumer::Archive, room).is_some()
                 || replica.rows().is_repairing(room)

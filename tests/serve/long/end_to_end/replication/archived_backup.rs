@@ -687,6 +687,105 @@ fn assert_unreachable(node: &Node, room: &str) {
     );
 }
 
+/// Imports the first lines of a room, as an import that is then interrupted does.
+fn import_partly(node: &Node, room: &str, lines: &[Value]) {
+    let step = RestoreStep::Import(vec![Portion {
+        room: RoomName::new(room).expect("a valid name"),
+        lines: json_lines(lines),
+        digest: 0,
+        is_last: false,
+        replaces: false,
+    }]);
+    let body = RestoreRequest { backup: 0, step }.encode_to_vec();
+    let headers = [("Content-Type", MEDIA_TYPE)];
+    let response = http::call(node.admin, ("POST", "/v1/restore"), &headers, &body);
+    assert_eq!(response.expect("the node responds").status, 200);
+}
+
+#[track_caller]
+fn wait_awaiting_import(node: &Node, rooms: &[&str]) {
+    wait_until(
+        scaled(TIMEOUT),
+        "the archive's state names the rooms",
+        || get(node, "cluster")["archive"]["awaiting_import"] == json!(rooms),
+    );
+}
+
+#[cfg(feature = "postgres")]
+#[test]
+fn every_node_names_a_partly_imported_room_until_it_is_replaced() {
+    let Some((cluster, _database)) = ringpost_testkit::postgres::with_archive(Cluster::reserve(2))
+    else {
+        return;
+    };
+    import(&cluster, &json_lines(&conversation("whole", "ann", 1))).succeeded();
+    import_partly(&cluster.nodes[0], "half", &conversation("half", "ann", 3));
+    for node in &cluster.nodes {
+        wait_awaiting_import(node, &["half"]);
+    }
+    let empty = json_lines(&[json!({"type": "room", "room": "half"})]);
+    import_with(&cluster, &empty, &["--replace"]).succeeded();
+    wait_awaiting_import(&cluster.nodes[1], &[]);
+    assert_eq!(ids(&cluster.nodes[1], "rooms/half"), json!([]));
+}
+
+#[test]
+fn a_removal_before_an_import_holds_and_does_not_block_it() {
+    let cluster = start(1, &[]);
+    let node = &cluster.nodes[0];
+    call(node, "DELETE", "rooms/r/members/gone", &Value::Null);
+    let mut lines = conversation("r", "ann", 2);
+    lines.push(member_line("r", "gone"));
+    for args in [&[][..], &["--replace"]] {
+        let imported = import_with(&cluster, &json_lines(&lines), args);
+        assert_ignored(&imported, &[4], "erased or removed");
+        assert_eq!(members(node, "r"), json!([["ann"]]));
+        assert_eq!(ids(node, "rooms/r"), json!(["m0", "m1"]));
+    }
+}
+
+#[test]
+fn adding_an_imported_member_again_blocks_an_import_only_if_it_changes_something() {
+    let cluster = start(1, &[]);
+    let node = &cluster.nodes[0];
+    let lines = |count| {
+        let mut lines = conversation("r", "ann", count);
+        lines[0]["read"] = LONG_AGO.into();
+        lines.insert(1, member_line("r", "bob"));
+        json_lines(&lines)
+    };
+    import(&cluster, &lines(2)).succeeded();
+    for (count, args) in [(3, &[][..]), (4, &["--replace"])] {
+        add_members(node, "r", &["ann".into(), "bob".into()]);
+        call(node, "PUT", "rooms/r/members/ann", &json!({"rights": "rw"}));
+        import_with(&cluster, &lines(count), args).succeeded();
+        let unread = ["ann", "bob"].map(|user| list(node, user)[0][1].clone());
+        assert_eq!(unread, [count - 1, 0]);
+    }
+    call(node, "PUT", "rooms/r/members/ann", &json!({"rights": "r"}));
+    import_with(&cluster, &lines(4), &["--replace"]).failed_with("written to");
+}
+
+#[test]
+fn an_import_applies_the_limits_of_message_bodies() {
+    let cluster = start(1, &[]);
+    let line = |body: Value| {
+        let mut line = message_line("r", "ann", "m", LONG_AGO);
+        line["body"] = body;
+        json_lines(&[line])
+    };
+    let deep = (0..127).fold(json!(1), |inner, _| json!([inner]));
+    import(&cluster, &line(deep)).failed_with("nested deeper");
+    let long = "x".repeat(100_000);
+    assert_ignored(
+        &import(&cluster, &line(json!({"text": long}))),
+        &[1],
+        "larger",
+    );
+    // An open message can grow to this size.
+    import_with(&cluster, &line(long.into()), &["--replace"]).succeeded();
+}
+
 #[test]
 fn a_room_is_unreachable_until_its_import_is_resumed_after_a_crash() {
     let mut cluster = start(1, &[]);
@@ -697,22 +796,7 @@ fn a_room_is_unreachable_until_its_import_is_resumed_after_a_crash() {
         line["body"] = "x".repeat(2000).into();
     }
     lines[800]["mentions"] = json!(["ann"]);
-    let step = RestoreStep::Import(vec![Portion {
-        room: RoomName::new("big").expect("a valid name"),
-        lines: json_lines(&lines[..100]),
-        digest: 0,
-        is_last: false,
-        replaces: false,
-    }]);
-    let body = RestoreRequest { backup: 0, step }.encode_to_vec();
-    let headers = [("Content-Type", MEDIA_TYPE)];
-    let response = http::call(
-        cluster.nodes[0].admin,
-        ("POST", "/v1/restore"),
-        &headers,
-        &body,
-    );
-    assert_eq!(response.expect("the node responds").status, 200);
+    import_partly(&cluster.nodes[0], "big", &lines[..100]);
 
     // The node has no disk, so only the database knows of the import.
     cluster.nodes[0].signal(Signal::Kill);
@@ -723,8 +807,15 @@ fn a_room_is_unreachable_until_its_import_is_resumed_after_a_crash() {
     assert_unreachable(node, "big");
     let shorter = import(&cluster, &json_lines(&lines[..50]));
     shorter.failed_with("an import of other lines is unfinished");
+    wait_awaiting_import(node, &["big"]);
+    for args in [&["archive", "--accept-loss"][..], &["archive"]] {
+        let output = ringpost(node, args).succeeded().stdout;
+        assert!(output.contains("unfinished in big;"), "{output}");
+    }
+    assert_unreachable(node, "big");
 
     import(&cluster, &json_lines(&lines)).succeeded();
+    wait_awaiting_import(node, &[]);
     assert_eq!(
         list(node, "ann"),
         json!([["big", 500, 1, "rw", {}, "m1199"]])
