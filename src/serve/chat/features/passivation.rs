@@ -155,7 +155,7 @@ impl Passivation {
                 *in_progress += 1;
             }
         }
-        read_positions::report(tx, |replica, room| {
+        read_positions::report_if_due(tx, |replica, room| {
             let mut images = self.saving.iter().filter(|saving| saving.room == *room);
             images.any(|saving| saving.idle.last_change == replica.last_change(room))
         });

@@ -230,12 +230,22 @@ pub(crate) fn skip(
     }
 }
 
-/// Archives the memberships that may have new read positions, if that is due. `is_saved` tells
-/// whether an image has a room's current rows. Another event would invalidate it.
+/// Calls [`report`] if that is due.
+pub(super) fn report_if_due(
+    tx: &mut Transaction<'_>,
+    is_saved: impl Fn(&Replica, &StreamKey) -> bool,
+) {
+    let is_due = |(at_ms, _)| tx.ctx.now_ms() >= at_ms + READS_INTERVAL_MS;
+    if tx.owner.reads_reported.is_none_or(is_due) {
+        report(tx, is_saved);
+    }
+}
+
+/// Archives the memberships that may have new read positions. `is_saved` tells whether an image has
+/// a room's current rows. Another event would invalidate it.
 pub(super) fn report(tx: &mut Transaction<'_>, is_saved: impl Fn(&Replica, &StreamKey) -> bool) {
     let (now, replica) = (tx.ctx.now_ms(), tx.replica());
     let after = match tx.owner.reads_reported {
-        Some((at_ms, _)) if now < at_ms + READS_INTERVAL_MS => return,
         Some((_, offset)) => offset,
         // This leaves time for the previous owner's last report, and for a failover.
         None => replica

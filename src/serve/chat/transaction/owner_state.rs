@@ -38,6 +38,8 @@ pub(crate) struct OwnerState {
     pub reads_reported: Option<(Millis, Offset)>,
     /// The rooms in which a member has read since then.
     pub read_rooms: BTreeSet<StreamKey>,
+    /// The offset of the last [flush](crate::features::archive_sync::flush).
+    pub flushed: Offset,
     pub room_use: RoomUse,
     /// A room has been marked as wanted since the last sweep.
     pub wants_sweep: bool,
@@ -58,6 +60,7 @@ impl OwnerState {
             is_archive_behind: false,
             reads_reported: None,
             read_rooms: BTreeSet::new(),
+            flushed: 0,
             room_use: RoomUse::new(),
             wants_sweep: false,
             shed_after_ms: 0,

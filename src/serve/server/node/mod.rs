@@ -703,8 +703,8 @@ impl Node {
         }
     }
 
-    /// Runs the steps of a drain in order: leave the ring, move the sessions, hand off the
-    /// partitions, step down as a voter, send the remaining events, and stop.
+    /// Runs the steps of a drain in order: leave the ring, move the sessions, flush the archive,
+    /// hand off the partitions, step down as a voter, send the remaining events, and stop.
     async fn hand_off_and_stop(&self) {
         let config = &self.parts.router.config.node;
         let timeout = config.drain_timeout;
@@ -743,6 +743,9 @@ impl Node {
         let handoff_deadline = deadline.checked_sub(reserved).unwrap_or(deadline);
         // Move the sessions, then announce that we are leaving.
         drain.move_sessions(handoff_deadline).await;
+        // Nodes that stop at the same time wait only until we announce it.
+        let flush_deadline = handoff_deadline.min(Instant::now() + events_timeout);
+        drain.flush_archive(flush_deadline).await;
         send_input(Input::Drain {
             is_leaving: true,
             restarts,
@@ -764,8 +767,11 @@ impl Node {
             }
         }
         // Send the remaining events, and leave the cluster.
+        drain.wait_for_peers(handoff_deadline, step_timeout).await;
         drain.report_left_behind();
-        self.flush_events(Instant::now() + events_timeout).await;
+        let flush_deadline = Instant::now() + events_timeout;
+        drain.flush_archive(flush_deadline).await;
+        self.flush_events(flush_deadline).await;
         router.abandon();
         send_input(Input::Leave).await;
         // Give the final packets time to go out on the open connections.

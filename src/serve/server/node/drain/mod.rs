@@ -8,8 +8,9 @@
 //!
 //! 1. Stop accepting sessions, and leave the ring (`begin`).
 //! 2. Redirect the sessions at a steady rate, and close those that do not move (`move_sessions`).
-//! 3. Wait until no partition depends on this node (`wait_for_handoff`).
-//! 4. Step down as a voter, send the remaining events, and stop.
+//! 3. Archive what only memory has, unless the node returns with its disk (`flush_archive`).
+//! 4. Wait until no partition depends on this node (`wait_for_handoff`).
+//! 5. Step down as a voter, send the remaining events, and stop.
 
 mod schedule;
 
@@ -18,9 +19,11 @@ use std::time::{Duration, Instant};
 
 use ringpost_base::id::NodeId;
 use ringpost_base::util::lock::locked;
+use ringpost_chat::Consumer;
+use ringpost_chat::features::archive_sync;
 use ringpost_cluster::ring::view::{Member, MemberState};
 use ringpost_common::error::CloseCode;
-use ringpost_engine::router::{Router, Session};
+use ringpost_engine::router::{ArchivePort, Router, Session};
 use ringpost_map::advertised::DiskState;
 use ringpost_net::runtime::tasks::wait_until;
 
@@ -164,6 +167,56 @@ impl Drain {
                 "drain is waiting: {}", reason());
             log_delay = LOG_INTERVAL;
         }
+    }
+
+    /// Returns whether anything that the archive lacks may be lost with this node.
+    fn must_archive(&self) -> bool {
+        self.router.config.node.archive.enabled && !self.restarts
+    }
+
+    fn flush_partitions(&self) {
+        let port = ArchivePort(Arc::clone(&self.router));
+        for partition in self.router.partitions() {
+            port.write(partition, archive_sync::flush);
+        }
+    }
+
+    /// Writes what the archive otherwise receives late, such as read positions, and waits until it
+    /// has that and all earlier events.
+    pub async fn flush_archive(&self, deadline: Instant) {
+        if !self.must_archive() {
+            return;
+        }
+        self.flush_partitions();
+        // The feed of a busy node is never empty, so wait only for the events up to now. Their
+        // times are rounded down to milliseconds.
+        let flushed_at = Instant::now();
+        let is_archived = || {
+            let lag = self.router.feed_lag(Consumer::Archive);
+            lag.is_none_or(|lag| lag + Duration::from_millis(1) < flushed_at.elapsed())
+        };
+        wait_until(deadline, is_archived).await;
+    }
+
+    /// If the whole cluster is stopping, waits until every node has announced that it is leaving,
+    /// and then for `grace`. A node needs its followers and a quorum to archive its data, and the
+    /// clients of the slowest node may write to any partition until the end.
+    pub async fn wait_for_peers(&self, deadline: Instant, grace: Duration) {
+        let any_peer = |is_match: fn(&Member) -> bool| {
+            let view = Arc::clone(&self.router.topology().view);
+            let mut peers = view.members.iter().filter(|member| member.id != view.me);
+            peers.any(|peer| peer.state != MemberState::Down && is_match(peer))
+        };
+        if !self.must_archive() || self.cluster_continues() || !any_peer(|_| true) {
+            return;
+        }
+        let flush_until_done = || {
+            self.flush_partitions();
+            !any_peer(|peer| peer.draining && !peer.leaving)
+        };
+        let reason = || "other stopping nodes still need this one to archive their data";
+        self.wait(deadline, reason, flush_until_done).await;
+        tokio::time::sleep_until(deadline.min(Instant::now() + grace).into()).await;
     }
 
     /// Returns whether another node can take over this node's clients and messages, or is likely to

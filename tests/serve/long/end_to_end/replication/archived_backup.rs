@@ -786,6 +786,46 @@ fn an_import_applies_the_limits_of_message_bodies() {
     import_with(&cluster, &line(long.into()), &["--replace"]).succeeded();
 }
 
+/// Stops a cluster without data directories, one group of nodes after another, and starts it again.
+fn assert_a_clean_stop_loses_nothing(groups: &[&[usize]]) {
+    let mut cluster = start(groups.concat().len(), &[]);
+    let rooms = cluster.all().into_iter();
+    let rooms: Vec<_> = rooms.map(|index| cluster.user_of(index, "room")).collect();
+    let node = &cluster.nodes[0];
+    for room in &rooms {
+        open_ticket(node, room);
+    }
+    for room in &rooms {
+        mark_read(node, room, "ann", "answer");
+        let react = json!({"type": "react", "id": "r", "target": "question", "author": "ann",
+            "name": "+"});
+        post(node, room, "bob", react);
+    }
+    let before: Vec<_> = rooms.iter().map(|room| content(node, room)).collect();
+    for group in groups {
+        cluster.drain(group, 6 * TIMEOUT);
+    }
+    let cluster = cluster.started();
+    wait_archive_state(&cluster, "ok");
+    let after = rooms.iter().map(|room| content(&cluster.nodes[0], room));
+    assert_eq!(after.collect::<Vec<_>>(), before);
+}
+
+#[test]
+fn a_clean_stop_of_one_node_keeps_read_positions_and_reactions() {
+    assert_a_clean_stop_loses_nothing(&[&[0]]);
+}
+
+#[test]
+fn a_clean_stop_of_all_nodes_at_once_keeps_read_positions_and_reactions() {
+    assert_a_clean_stop_loses_nothing(&[&[0, 1, 2]]);
+}
+
+#[test]
+fn a_clean_stop_of_all_nodes_in_turn_keeps_read_positions_and_reactions() {
+    assert_a_clean_stop_loses_nothing(&[&[0], &[1], &[2]]);
+}
+
 #[test]
 fn a_room_is_unreachable_until_its_import_is_resumed_after_a_crash() {
     let mut cluster = start(1, &[]);
