@@ -595,6 +595,7 @@ export interface Client<Body = any> extends AsyncIterable<Message<Body>> {
    * Calls a method on your backend and returns its result. Calls run concurrently, time out after
    * the node's `--call-timeout`, and are never retried. If the backend responds with an error, the
    * call rejects with its `code` and `message`. The code `unknown` means that it may have run.
+   * A call that cannot be sent fails with `broken` within 30 s, and is never executed.
    */
   call(method: string, body?: unknown): Promise<unknown>;
   /**

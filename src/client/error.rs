@@ -24,7 +24,7 @@ pub enum Error {
         os_error: Option<i32>,
         reason: String,
     },
-    /// The node did not send its `welcome` message in time.
+    /// The node did not send its `welcome` message in time, or a call could not be sent in time.
     #[error("{node} did not respond within {after:?}")]
     Timeout { node: Target, after: Duration },
     /// The server is not a Ringpost node, speaks a different protocol, or redirected too many

@@ -640,7 +640,8 @@ impl Client {
     /// # Errors
     ///
     /// Calls are never retried. Use [`SendError::is_definite`] to check whether a failed call may
-    /// still have been executed.
+    /// still have been executed. A call that cannot be sent fails within 30 s with
+    /// [`SendError::NotSent`], and is never executed.
     pub async fn call(
         &self,
         method: &str,

@@ -651,6 +651,7 @@ pub struct Welcome {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct Redirect {
+    /// Empty if the client should reconnect to a configured node.
     pub url: String,
     pub reason: String,
     pub after_ms: u64,

@@ -11,7 +11,7 @@ import esbuild from "esbuild";
  * import them do not pay for them.
  */
 const BYTES_MAX = {
-  "index.js": 12.5 * 1024,
+  "index.js": 13 * 1024,
   "live/index.js": 10.5 * 1024,
   "storage.js": 1.5 * 1024,
 };

@@ -1,9 +1,9 @@
 // Connection management: connecting, following redirects and reconnecting.
 //
-// Up to three connections exist at a time:
+// A connection has one of three roles:
 // - The *current* connection serves the client.
 // - The *candidate* is still being opened, and becomes current when its `welcome` arrives.
-// - The *previous* connection lingers after a move to another node, only to receive outstanding
+// - A *previous* connection lingers after a move to another node, only to receive outstanding
 //   replies.
 
 import {
@@ -76,8 +76,8 @@ export function createConnections(settings, host, session) {
   let current;
   /** @type {Link | undefined} */
   let candidate;
-  /** @type {Link | undefined} */
-  let previous;
+  /** @type {Set<Link>} */
+  const previous = new Set();
   let redirects = 0;
   /** Number of consecutive connections that timed out. */
   let timeouts = 0;
@@ -91,8 +91,8 @@ export function createConnections(settings, host, session) {
   const nextAttemptAt = () =>
     retryAt < Infinity ? Math.max(retryAt, route.availableAt()) : retryAt;
 
-  const closePreviousAt = () =>
-    previous ? (session.dependsOn(previous) ? previous.deadline : previous.notBefore) : Infinity;
+  /** @param {Link} link a previous connection */
+  const closeAt = (link) => (session.dependsOn(link) ? link.deadline : link.notBefore);
 
   const deadAt = () => current?.heartbeat?.deadAt() ?? Infinity;
   const pingAt = () => current?.heartbeat?.pingAt() ?? Infinity;
@@ -182,13 +182,20 @@ export function createConnections(settings, host, session) {
   }
 
   /**
-   * Starts moving to the target of the `redirect` that was received on `from`.
+   * Starts moving to the target of the `redirect` that was received on `from`, or to a configured
+   * node if it names none.
    * @param {Link} from
    */
   function move(from) {
     const { url, reason } = /** @type {NonNullable<Link["pendingMove"]>} */ (from.pendingMove);
     from.pendingMove = undefined;
     route.newRound();
+    if (url === undefined) {
+      route.avoid(from.host);
+      retryAt = host.now();
+      redirects += 1;
+      return host.emit("redirect", { to: route.nextHost(), reason });
+    }
     const link = new Link(from.url);
     start(link);
     follow(link, url, reason);
@@ -225,10 +232,9 @@ export function createConnections(settings, host, session) {
     link.bytesMax = welcome.max_message_bytes || Infinity;
     link.dedupeMs = welcome.dedupe_window_ms || Infinity;
     if (current) {
-      closePrevious();
-      previous = current;
-      previous.notBefore = host.now() + LINGER_MIN_MS;
-      previous.deadline = host.now() + LINGER_MAX_MS;
+      previous.add(current);
+      current.notBefore = host.now() + LINGER_MIN_MS;
+      current.deadline = host.now() + LINGER_MAX_MS;
     }
     current = link;
     candidate = undefined;
@@ -282,10 +288,9 @@ export function createConnections(settings, host, session) {
     });
   }
 
-  function closePrevious() {
-    const link = previous;
-    if (!link) return;
-    previous = undefined;
+  /** @param {Link} link */
+  function closePrevious(link) {
+    previous.delete(link);
     host.close(link);
     session.onLinkLost(link, brokenError(link, "was closed"));
   }
@@ -311,12 +316,12 @@ export function createConnections(settings, host, session) {
         candidate?.deadline ?? Math.min(nextAttemptAt(), current?.pendingMove?.at ?? Infinity),
         pingAt(),
         deadAt(),
-        closePreviousAt(),
+        ...[...previous].map(closeAt),
       ),
 
     /** Runs all timers that are due. */
     tick() {
-      if (closePreviousAt() <= host.now()) closePrevious();
+      for (const link of previous) if (closeAt(link) <= host.now()) closePrevious(link);
       checkHeartbeat();
       if (candidate) {
         if (candidate.deadline > host.now()) return;
@@ -383,11 +388,12 @@ export function createConnections(settings, host, session) {
     text(link, text) {
       const frame = parse(text);
       if (link === candidate) return onCandidateFrame(link, frame);
-      const isLate = link === previous;
+      const isLate = previous.has(link);
       if (!isLate && link !== current) return;
       link.heartbeat?.onFrame(host.now(), frame, text.length);
       if (!isLate) timeouts = link.heartbeat?.timeouts ?? 0;
       if (frame?.type === "redirect") {
+        link.isEnding ||= frame.url === undefined || frame.reason === "drain";
         link.pendingMove = {
           at: host.now() + (frame.after_ms || 0),
           url: frame.url,
@@ -425,18 +431,18 @@ export function createConnections(settings, host, session) {
         // After a redirect, the node checks a ticket rather than the token. The ticket may be spent
         // or expired even though the token is still valid.
         onAttemptFailed(error, !reconnect && !(code === UNAUTHORIZED && link.redirects));
-      } else if (link === previous) {
-        previous = undefined;
+      } else if (previous.delete(link)) {
         session.onLinkLost(link, error);
       }
     },
 
     /** Closes all connections and ignores any further frames from them. */
     shutDown() {
-      for (const link of [current, previous, candidate]) {
+      for (const link of [current, ...previous, candidate]) {
         if (link) host.close(link, link === candidate);
       }
-      current = previous = candidate = undefined;
+      current = candidate = undefined;
+      previous.clear();
     },
   };
 }

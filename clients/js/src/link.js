@@ -42,9 +42,11 @@ export class Link {
   dedupeMs = Infinity;
   /**
    * The time, target and reason of a scheduled move to another node.
-   * @type {{at: number, url: string, reason: string} | undefined}
+   * @type {{at: number, url?: string, reason: string} | undefined}
    */
   pendingMove;
+  /** The node has announced that it will close this connection. */
+  isEnding = false;
 
   // The remaining fields belong to the shell (shell.js).
   /** @type {any} */

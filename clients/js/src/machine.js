@@ -101,6 +101,11 @@ import { byteLength, newId, roomOf, take, toJson, withoutType } from "./wire.js"
 /** @typedef {ReturnType<typeof createMachine>} Machine */
 
 const ID_BYTES_MAX = 64;
+/**
+ * How long a call may wait to be sent. Its caller does not expect it to run much later. With a late
+ * timer, this still keeps the documented limit of 30 s.
+ */
+const CALL_WAIT_MAX_MS = 25_000;
 /** Prefix of anonymous user IDs, which change with every connection. */
 const ANONYMOUS_PREFIX = "~anon-";
 /** Request types that nodes store, and deduplicate by sender and ID. */
@@ -126,6 +131,11 @@ export function createMachine(settings, host) {
    * @type {Request[]}
    */
   let queue = [];
+  /**
+   * The calls that have not been sent, oldest first, with their deadlines on both clocks.
+   * @type {Map<Request, {now: number, date: number}>}
+   */
+  const unsentCalls = new Map();
   const pace = createPace(host);
   // After leaving a room, a member still receives its messages, including any that the join had yet
   // to replay.
@@ -335,6 +345,7 @@ export function createMachine(settings, host) {
       reject(overloadError ?? (sentOn ? outcomeUnknown(endError, kind) : endError));
     }
     requests.clear();
+    unsentCalls.clear();
     host.emit("state", { state: "closed", error });
     host.emit("closed", { error });
     host.end(error);
@@ -493,8 +504,20 @@ export function createMachine(settings, host) {
     if (subscribe === false) keys?.forEach((key) => watches.delete(key));
   }
 
+  /** Fails the calls that have waited too long to be sent, even if the device was asleep. */
+  function expireCalls() {
+    for (const [request, { now, date }] of unsentCalls) {
+      if (now > host.now() && date > host.date()) return;
+      unsentCalls.delete(request);
+      queue = queue.filter((other) => other !== request);
+      fail(request, new RingpostError("broken", "the call could not be sent", { retry: true }));
+    }
+  }
+
   /** Writes queued requests as fast as overload pacing allows. */
   function flushQueue() {
+    // The timer may be late.
+    expireCalls();
     while (queue.length && current() && pace.canWrite()) {
       const request = /** @type {Request} */ (queue.shift());
       // Skip requests that were settled by a receipt on the previous connection.
@@ -510,6 +533,9 @@ export function createMachine(settings, host) {
     const link = current();
     if (!link) return;
     const { id, kind, text, bytes, sentOn, blockedBy } = request;
+    // The call could cross the node's Close frame. The next `welcome` queues it again.
+    if (kind === "call" && link.isEnding) return;
+    unsentCalls.delete(request);
     if (blockedBy || bytes > link.bytesMax) {
       const failure = errorFromWire(
         blockedBy ?? { code: "too_large", message: `${bytes} bytes exceed ${link.bytesMax}` },
@@ -600,13 +626,16 @@ export function createMachine(settings, host) {
       const connectedDeadline = current()
         ? Math.min(inbox.ackAt, pace.pausedUntil() || restoreAt)
         : Infinity;
-      return Math.min(connectedDeadline, closeDeadline, connections.deadline());
+      const [call] = unsentCalls.values();
+      const callDeadline = call?.now ?? Infinity;
+      return Math.min(connectedDeadline, closeDeadline, callDeadline, connections.deadline());
     },
 
     /** Runs all timers that are due. */
     tick() {
       if (phase === "ended") return;
       if (closeDeadline <= host.now()) return end();
+      expireCalls();
       // A connection attempt in progress may have prevented this when the buffer drained.
       reconnectIfDrained();
       connections.tick();
@@ -665,6 +694,10 @@ export function createMachine(settings, host) {
           reject,
         };
         requests.set(id, request);
+        if (type === "call") {
+          const [now, date] = [host.now(), host.date()].map((time) => time + CALL_WAIT_MAX_MS);
+          unsentCalls.set(request, { now, date });
+        }
         // Bypass the queue, because the session ends if its new token is delayed too long.
         if (type === "auth") return write(request);
         queue.push(request);

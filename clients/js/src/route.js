@@ -63,6 +63,9 @@ export function createRoute({ nodes, token, backoffMinMs, backoffFirstMs, backof
      */
     availableAt: (host = hostOf(nodes[next])) => busyUntil.get(host) ?? 0,
 
+    /** Returns the next node's host. */
+    nextHost: () => hostOf(nodes[next]),
+
     /** Returns the next node, and counts the attempt. */
     take() {
       attempts += 1;

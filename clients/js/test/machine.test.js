@@ -522,6 +522,39 @@ describe("calls", () => {
     assert.deepEqual([code, retry, definite], ["unknown", false, false]);
   });
 
+  it("calls survive consecutive redirects without a URL", async () => {
+    const script = scripted();
+    const first = script.connect();
+    const outcome = call(script, "c1");
+    let link = first;
+    for (const id of ["c2", "c3"]) {
+      script.receive(link, { type: "redirect", reason: "drain", after_ms: 0 });
+      script.actions();
+      void call(script, id);
+      assert.deepEqual(script.written(), []);
+      link = script.at(0).located().link;
+      script.welcome(link);
+      assert.deepEqual(script.written().map((frame) => frame.id), [id]);
+    }
+    script.at(5_000).receive(first, { type: "result", id: "c1", body: 2 });
+    assert.equal((await outcome).reply.body, 2);
+  });
+
+  for (const isTimerLate of [false, true]) {
+    it(`a call that cannot be sent fails and is never sent${isTimerLate ? ", even if the timer is late" : ""}`, async () => {
+      const script = scripted({ connectTimeoutMs: 100_000 }).at(0);
+      const { link } = script.located();
+      const outcome = call(script, "c");
+      assert.ok(script.machine.deadline() < 30_000);
+      if (isTimerLate) script.now = 95_000;
+      else script.at(script.machine.deadline());
+      script.welcome(link);
+      assert.deepEqual(script.written(), []);
+      const { code, retry, definite } = (await outcome).error;
+      assert.deepEqual([code, retry, definite], ["broken", true, true]);
+    });
+  }
+
   it("a call that takes 30 s succeeds, even if the client moves to another node", async () => {
     const script = scripted();
     const old = script.connect();

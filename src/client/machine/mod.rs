@@ -30,12 +30,12 @@
 //!
 //! # Connections
 //!
-//! Up to three connections exist at a time:
+//! A connection has one of three roles:
 //!
 //! - The *current* connection carries all new requests.
 //! - The *candidate* is a connection attempt in progress. It becomes current when its `welcome`
 //!   arrives.
-//! - The *lingering* connection is the previous one after a *move*, in which a node redirects an
+//! - A *lingering* connection is a previous one after a *move*, in which a node redirects an
 //!   established session. It stays open briefly to receive in-flight receipts and transient
 //!   messages.
 //!
@@ -79,6 +79,9 @@ use surrogates::SplitSurrogates;
 /// The maximum number of consecutive redirects. There is normally only one, because nodes do not
 /// redirect a URL that contains `hop`.
 const REDIRECTS_MAX: u8 = 5;
+/// How long a call may wait to be sent. Its caller does not expect it to run much later. With a late
+/// timer, this still keeps the documented limit of 30 s.
+const CALL_WAIT_MAX: Duration = Duration::from_secs(25);
 /// How long a new client keeps retrying on 502, 503 or 504, which a load balancer returns while its
 /// nodes restart.
 const GATEWAY_RETRY_PERIOD: Duration = Duration::from_secs(5);
@@ -222,6 +225,10 @@ impl Pending {
         !matches!(self.kind, RequestKind::AtMostOnce | RequestKind::Call)
     }
 
+    fn is_unsent_call(&self) -> bool {
+        self.kind == RequestKind::Call && self.sent_on.is_none()
+    }
+
     /// Returns `true` if the reply can only arrive on `connection`.
     fn depends_on(&self, connection: ConnectionId) -> bool {
         !self.may_resend() && self.sent_on == Some(connection)
@@ -279,6 +286,8 @@ struct Connection {
     dedupe_window: Duration,
     /// A redirect that was received on this connection, and when to follow it.
     pending_move: Option<(Instant, Redirect)>,
+    /// Whether the node has announced that it will close this connection.
+    is_ending: bool,
 }
 
 /// A room that the application has joined.
@@ -335,7 +344,9 @@ pub struct Machine {
     pub attempt: Option<Attempt>,
     candidate: Option<Connection>,
     current: Option<Connection>,
-    lingering: Option<Connection>,
+    lingering: Vec<Connection>,
+    /// The IDs of calls that could not be sent at once, with their deadlines in ascending order.
+    calls: VecDeque<(Instant, String)>,
     /// Whether the client has ever received a `welcome`.
     pub welcomed: bool,
 
@@ -399,7 +410,8 @@ impl Machine {
             attempt: None,
             candidate: None,
             current: None,
-            lingering: None,
+            lingering: Vec::new(),
+            calls: VecDeque::new(),
             welcomed: false,
             requests: HashMap::new(),
             send_queue: BTreeMap::new(),
@@ -429,7 +441,30 @@ impl Machine {
         kind: RequestKind,
         caller: Caller,
     ) -> Result<(), SendError> {
-        self.enqueue(Some(now), id, text, kind, caller)
+        self.expire_calls(now);
+        self.enqueue(Some(now), id, text, kind, caller)?;
+        if self.requests.get(id).is_some_and(Pending::is_unsent_call) {
+            self.calls.push_back((now + CALL_WAIT_MAX, id.to_owned()));
+        }
+        Ok(())
+    }
+
+    /// Fails the calls that have waited too long to be sent.
+    fn expire_calls(&mut self, now: Instant) {
+        while let Some((at, id)) = self.calls.front()
+            && *at <= now
+        {
+            if self.requests.get(id).is_some_and(Pending::is_unsent_call)
+                && let Some(request) = self.requests.remove(id)
+            {
+                self.send_queue.remove(&request.number);
+                request.settle(Err(SendError::NotSent(Error::Timeout {
+                    node: self.nodes[0].clone(),
+                    after: CALL_WAIT_MAX,
+                })));
+            }
+            self.calls.pop_front();
+        }
     }
 
     /// Implements [`Self::request`]. `submitted_at` is required only for changes.
@@ -528,7 +563,7 @@ impl Machine {
     }
 
     /// Returns all timers in priority order.
-    fn timers(&self) -> [Timer; 10] {
+    fn timers(&self) -> [Timer; 11] {
         let paused_until = self.pace.paused_until();
         let unless_paused = |at: Option<Instant>| at.filter(|_| paused_until.is_none());
         let welcome_deadline = self
@@ -543,9 +578,13 @@ impl Machine {
             (self.close_by, |machine, _| {
                 machine.finish(Error::ClosedLocally);
             }),
-            (self.linger_deadline(), |machine, _| {
-                machine.close_lingering();
+            (self.next_to_close().map(|(at, _)| at), |machine, _| {
+                if let Some((_, connection)) = machine.next_to_close() {
+                    machine.close_lingering(connection);
+                }
             }),
+            // This must precede every timer that writes requests.
+            (self.calls.front().map(|(at, _)| *at), Self::expire_calls),
             (self.heartbeat_at(), Self::on_heartbeat),
             (pending_move.map(|(at, _)| *at), Self::start_move),
             (self.retry_at, Self::try_next_node),
@@ -586,6 +625,8 @@ impl Machine {
     /// ignored.
     pub fn handle(&mut self, now: Instant, connection: ConnectionId, input: Input) {
         self.holes.expire(now);
+        // The timer may be late, and this input may cause the calls to be sent.
+        self.expire_calls(now);
         if let Some(candidate) = self
             .candidate
             .take_if(|candidate| candidate.id == connection)
@@ -619,8 +660,8 @@ impl Machine {
             }
         } else if self
             .lingering
-            .as_ref()
-            .is_some_and(|lingering| lingering.id == connection)
+            .iter()
+            .any(|lingering| lingering.id == connection)
         {
             match input {
                 Input::Text(Ok(message), text)
@@ -628,7 +669,7 @@ impl Machine {
                 {
                     self.handle_message(now, message, text);
                 }
-                Input::Ended(_) => self.close_lingering(),
+                Input::Ended(_) => self.close_lingering(connection),
                 Input::Activity | Input::Text(..) => {}
             }
         }
@@ -725,10 +766,8 @@ impl Machine {
         candidate.last_activity = now;
         candidate.response_deadline = None;
         if let Some(mut previous) = self.current.replace(candidate) {
-            // Only one connection can linger, so close any left from an earlier move.
-            self.close_lingering();
             previous.last_activity = now;
-            self.lingering = Some(previous);
+            self.lingering.push(previous);
         }
         let node = welcome.node;
         let recovered = welcome.recovered;
@@ -816,6 +855,7 @@ impl Machine {
             ServerMessage::Redirect(redirect) => {
                 let at = deadline_after(now, Duration::from_millis(redirect.after_ms));
                 if let Some(current) = &mut self.current {
+                    current.is_ending |= redirect.url.is_empty() || redirect.reason == "drain";
                     current.pending_move = Some((at, redirect));
                 }
             }
@@ -1061,6 +1101,10 @@ impl Machine {
         let (Some(current), Some(request)) = (&self.current, self.requests.get(id)) else {
             return;
         };
+        // The call could cross the node's Close frame. The next `welcome` queues it again.
+        if current.is_ending && request.kind == RequestKind::Call {
+            return;
+        }
         let text = match &request.kind {
             // Encode the join again, because the position may have advanced since it was submitted.
             RequestKind::Join { room, rewinds } if !rewinds => {
@@ -1308,6 +1352,7 @@ impl Machine {
             message_bytes_max: usize::MAX,
             dedupe_window: Duration::MAX,
             pending_move: None,
+            is_ending: false,
         });
     }
 
@@ -1321,7 +1366,12 @@ impl Machine {
         {
             let from = current.node.clone();
             self.tried = 0;
-            self.follow_redirect(now, &from, 0, &redirect);
+            if redirect.url.is_empty() {
+                self.prefer_other_nodes();
+                self.try_next_node(now);
+            } else {
+                self.follow_redirect(now, &from, 0, &redirect);
+            }
             if self.candidate.is_some() {
                 self.stats.moves += 1;
             }
@@ -1434,12 +1484,20 @@ impl Machine {
         self.push_notice(Event::Disconnected { error, retry_in });
     }
 
-    /// Returns when to close the lingering connection.
+    /// Returns the lingering connection that closes first, and when.
+    fn next_to_close(&self) -> Option<(Instant, ConnectionId)> {
+        let deadlines = self
+            .lingering
+            .iter()
+            .map(|it| (self.linger_deadline(it), it.id));
+        deadlines.min_by_key(|(at, _)| *at)
+    }
+
+    /// Returns when to close a lingering connection.
     ///
     /// It stays open longer while a receipt can arrive only there, or while rooms are being
     /// rejoined, because it still delivers their transient messages.
-    fn linger_deadline(&self) -> Option<Instant> {
-        let lingering = self.lingering.as_ref()?;
+    fn linger_deadline(&self, lingering: &Connection) -> Instant {
         let is_needed = self
             .requests
             .values()
@@ -1449,12 +1507,13 @@ impl Machine {
                 .values()
                 .any(|room| matches!(room.join_state, JoinState::Requested(_)));
         let linger = if is_needed { LINGER_MAX } else { LINGER_MIN };
-        Some(lingering.last_activity + linger)
+        lingering.last_activity + linger
     }
 
-    /// Closes the lingering connection, and fails the requests that depended on it.
-    fn close_lingering(&mut self) {
-        if let Some(lingering) = self.lingering.take() {
+    /// Closes a lingering connection, and fails the requests that depended on it.
+    fn close_lingering(&mut self, connection: ConnectionId) {
+        if let Some(index) = self.lingering.iter().position(|it| it.id == connection) {
+            let lingering = self.lingering.remove(index);
             let error = Error::broken(&lingering.node, "the client moved to another node");
             self.fail_requests(&error, Some(lingering.id));
         }
@@ -1473,7 +1532,7 @@ impl Machine {
         }
         self.candidate = None;
         self.current = None;
-        self.lingering = None;
+        self.lingering.clear();
         self.fail_requests(&error, None);
         if error != Error::ClosedLocally {
             self.events.push_back(Event::Ended(error.clone()));

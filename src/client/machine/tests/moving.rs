@@ -217,3 +217,40 @@ fn losing_the_old_connection_does_not_interrupt_a_move() {
     script.receive_message(new, "m7", Some(7));
     assert_eq!(script.take_message_ids(), ["m6", "m7"]);
 }
+
+const RECONNECT: &str = r#"{"type":"redirect","reason":"drain","after_ms":0}"#;
+
+#[test]
+fn calls_survive_consecutive_redirects_without_a_url() {
+    let (mut script, first) = Script::welcomed(|_| {});
+    script.try_submit_request("c1", RequestKind::Call).unwrap();
+    let mut current = first;
+    for id in ["c2", "c3"] {
+        script.receive_text(current, RECONNECT);
+        script.take_outputs();
+        script.try_submit_request(id, RequestKind::Call).unwrap();
+        assert_eq!(script.take_writes(), []);
+        script.advance(Duration::ZERO);
+        current = script.expect_attempt_at("a:1");
+        script.welcome(current, "n2");
+        assert_eq!(script.take_writes(), [(current, id.to_owned())]);
+    }
+    script.advance(Duration::from_secs(20));
+    script.receive_text(first, r#"{"type":"result","id":"c1","body":1}"#);
+    let outcomes = script.take_outcomes();
+    assert!(matches!(&outcomes[..], [(_, Ok(_))]), "{outcomes:?}");
+}
+
+#[test]
+fn a_call_that_cannot_be_sent_fails_and_is_never_sent() {
+    let (mut script, old) = Script::welcomed(|_| {});
+    script.disconnect(old);
+    script.try_submit_request("c", RequestKind::Call).unwrap();
+    script.advance(Duration::from_secs(30));
+    let outcomes = script.take_outcomes();
+    assert!(
+        matches!(&outcomes[..], [(_, Err(SendError::NotSent(_)))]),
+        "{outcomes:?}"
+    );
+    assert!(script.machine.requests.is_empty() && script.machine.send_queue.is_empty());
+}
