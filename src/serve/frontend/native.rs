@@ -88,7 +88,7 @@ async fn websocket(client: &Admitted, head: &Parts) -> Result<EndpointResponse, 
         }),
         Ok(Destination::Elsewhere { url, .. }) if mode == RedirectMode::Frame => {
             let redirect = Event::Redirect {
-                url,
+                url: Some(url),
                 reason: Reason::NotOwner,
                 after_ms: None,
             };

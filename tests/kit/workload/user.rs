@@ -288,6 +288,8 @@ impl User {
                 self.on_receipt(message);
                 Some(())
             }
+            // Without a URL, wait for the node to close the session.
+            Some("redirect") if message["url"].is_null() => Some(()),
             Some("redirect") => {
                 let after = message["after_ms"].as_u64().unwrap_or_default();
                 let at = Instant::now() + Duration::from_millis(after);

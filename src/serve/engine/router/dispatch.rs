@@ -531,7 +531,7 @@ impl Router {
         }
     }
 
-    /// Prepares to leave the ring. From now on, only [`Self::move_session`] redirects sessions.
+    /// Prepares to leave the ring. From now on, only the drain redirects sessions.
     pub fn start_draining(&self) {
         self.cluster.start_draining();
         self.sessions.guests.clear();
@@ -542,7 +542,19 @@ impl Router {
     /// The owner is notified first, because the client may arrive there before its old session ends
     /// and must not be counted twice.
     pub fn move_session(&self, session: &Session) -> bool {
-        if !self.sessions.can_move(&self.topology(), session) {
+        self.sessions.can_move(&self.topology(), session) && self.redirect_anywhere(session)
+    }
+
+    /// Like [`Self::move_session`], but a client that cannot be sent to its user's owner is sent
+    /// back to the URL that it was configured with.
+    pub fn redirect_anywhere(&self, session: &Session) -> bool {
+        let topology = self.topology();
+        // No other node admits the client unless it can reach the user's next owner.
+        let can_be_admitted = match topology.destination(session.user().as_str()) {
+            Some(owner) => topology.is_reachable(&owner.id),
+            None => !self.cluster.is_draining(),
+        };
+        if !can_be_admitted {
             return false;
         }
         self.with_shard(session.inbox(), |shard, ctx| {

@@ -88,6 +88,7 @@ pub use self::peer_link::PeerLink;
 pub use self::replies::ReplyQueue;
 pub(crate) use self::replies::ReplyTo;
 pub use self::senders::{BackendReceipt, PendingReceipt};
+pub(crate) use self::session::PendingCall;
 pub use self::session::{Session, SessionConfig};
 pub use self::slots::Slot;
 pub(crate) use self::slots::SlotUse;

@@ -15,7 +15,7 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
-use std::sync::{Arc, LazyLock, Mutex, OnceLock};
+use std::sync::{Arc, LazyLock, Mutex, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
@@ -57,6 +57,39 @@ pub(super) struct SessionServices {
     pub counters: Arc<Counters>,
     pub user_work: UserWork,
     pub access: Arc<ArcSwap<Access>>,
+}
+
+/// A session's calls that await their replies.
+#[derive(Debug, Default)]
+struct Calls {
+    pending: u32,
+    /// The close to queue once none is pending.
+    close: Option<Box<Close>>,
+}
+
+/// Counts as a pending call until it is dropped, which must happen after its reply is queued. It
+/// does not keep a closed session in memory, because the backend may take long.
+#[derive(Debug)]
+pub(crate) struct PendingCall(Weak<Session>);
+
+impl PendingCall {
+    pub fn begin(session: &Arc<Session>) -> Self {
+        locked(&session.calls).pending += 1;
+        Self(Arc::downgrade(session))
+    }
+
+    /// Returns the caller's session, unless it has been freed.
+    pub fn session(&self) -> Option<Arc<Session>> {
+        self.0.upgrade()
+    }
+}
+
+impl Drop for PendingCall {
+    fn drop(&mut self) {
+        if let Some(session) = self.session() {
+            session.change_calls(|calls| calls.pending -= 1);
+        }
+    }
 }
 
 /// The part of a client's session that is shared with the router and other tasks.
@@ -102,6 +135,7 @@ pub struct Session {
     pending_joins: Mutex<Option<Box<Set<RoomName>>>>,
     /// `None` until first used, to save memory.
     subscriptions: Mutex<Option<Box<Subscriptions>>>,
+    calls: Mutex<Calls>,
     outbox: Outbox,
     outbound_bytes_max: usize,
     budget: UserBudget,
@@ -178,6 +212,7 @@ impl Session {
             permissions_due_at: Mutex::default(),
             pending_joins: Mutex::default(),
             subscriptions: Mutex::new((!subscriptions.is_empty()).then(|| Box::new(subscriptions))),
+            calls: Mutex::default(),
             outbox: Outbox::default(),
             outbound_bytes_max,
             budget,
@@ -267,6 +302,24 @@ impl Session {
     /// Returns the client's outgoing queue.
     pub fn outbox(&self) -> &Outbox {
         &self.outbox
+    }
+
+    /// Closes the session as soon as no call awaits its reply. Unlike other requests, a call cannot
+    /// be repeated on the client's next connection.
+    pub fn finish_after_calls(&self, code: CloseCode, reason: &str) {
+        let close = || Box::new(Close::new(code.number(), reason));
+        self.change_calls(|calls| _ = calls.close.get_or_insert_with(close));
+    }
+
+    fn change_calls(&self, change: impl FnOnce(&mut Calls)) {
+        let mut calls = locked(&self.calls);
+        change(&mut calls);
+        if calls.pending == 0
+            && let Some(close) = calls.close.take()
+        {
+            drop(calls);
+            self.outbox.close(*close);
+        }
     }
 
     /// Returns whether the router has removed the session.

@@ -292,22 +292,33 @@ impl Sessions {
         is_reachable_target && session.can_be_redirected()
     }
 
-    /// Sends a redirect to a client. Returns whether it was queued.
+    /// Sends a redirect to a client, without a URL if the client cannot be sent to its user's
+    /// owner. Returns whether it was queued.
     pub(super) fn redirect(&self, cluster: &Cluster, session: &Session) -> bool {
-        let (reason, after_ms) = if cluster.is_draining() {
-            (Reason::Drain, 0)
-        } else {
-            (Reason::Moved, random::within(0..=MOVE_SPREAD_MS))
-        };
         let topology = cluster.topology();
+        let can_redirect_to = |node| self.redirects.can_redirect_to(&topology.view, node);
+        let is_guest_move = !cluster.is_draining() && can_redirect_to(&topology.view.me);
+        let after_ms = if is_guest_move {
+            random::within(0..=MOVE_SPREAD_MS)
+        } else {
+            0
+        };
         let principal = session.principal();
-        let owner = topology.destination(session.user().as_str());
-        let url = owner.and_then(|owner| {
-            self.redirects
-                .redirect_url(&topology, &principal, owner, &session.onward, after_ms)
-        });
-        let Some(url) = url else {
+        let url = topology
+            .destination(session.user().as_str())
+            .filter(|owner| can_redirect_to(&owner.id) && session.can_be_redirected())
+            .and_then(|owner| {
+                self.redirects
+                    .redirect_url(&topology, &principal, owner, &session.onward, after_ms)
+            });
+        // A guest gains nothing from reconnecting to just any node.
+        if is_guest_move && url.is_none() {
             return false;
+        }
+        let reason = if cluster.is_draining() {
+            Reason::Drain
+        } else {
+            Reason::Moved
         };
         self.services.counters.moves.inc();
         session.push(Event::Redirect {

@@ -13,7 +13,7 @@ use ringpost_protocol::client::{Call, CallError, Reply, RequestId};
 use tokio::sync::Semaphore;
 
 use super::state::ClientSession;
-use crate::router::Session;
+use crate::router::{PendingCall, Session};
 
 /// Maximum number of a session's calls that await the backend. Further calls are rejected.
 const CALLS_MAX: usize = 16;
@@ -22,6 +22,7 @@ impl ClientSession<'_> {
     /// Passes a call to the handler, falling back to the backend.
     pub(super) async fn call(&mut self, call: Call<'_>) {
         let id = RequestId::from(&*call.id);
+        let _pending = PendingCall::begin(self.session);
         let result = match (self.check_caller(), self.hooks.clone()) {
             (Err(rejection), _) => Some(Err(rejection)),
             (Ok(()), None) => None,
@@ -68,13 +69,12 @@ impl ClientSession<'_> {
         let callback = Callback::call(&subject, self.session.id(), &call.method, &call.body);
         let id = RequestId::from(&*call.id);
         let bytes_max = self.context.config.limits.message_bytes_max;
-        // The backend may take long, which must not keep a closed session in memory.
-        let session = Arc::downgrade(self.session);
+        let pending = PendingCall::begin(self.session);
         tokio::spawn(async move {
             let result = backend.call(&callback).await;
             // The client may make its next call as soon as it has this reply.
             drop(permit);
-            if let Some(session) = session.upgrade() {
+            if let Some(session) = pending.session() {
                 reply(&session, id, result, bytes_max);
             }
         });

@@ -30,7 +30,7 @@ pub(super) const UNSUBSCRIBED: &str = "a backend has removed the session from th
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Reason {
-    /// Another node has become the user's owner.
+    /// Another node has become the user's owner, or has fewer clients.
     Moved,
     /// This node is shutting down.
     Drain,
@@ -123,9 +123,10 @@ pub enum Event {
     Delivered { id: RequestId, user: UserId },
     /// The session's token expires in `in_ms` milliseconds.
     TokenExpiring { in_ms: u64 },
-    /// The client should reconnect to `url`.
+    /// The client should open a new connection, and then close this one.
     Redirect {
-        url: String,
+        /// Where to connect. `None` means the URL that the client was configured with.
+        url: Option<String>,
         reason: Reason,
         /// How long the client should stay on this connection first.
         after_ms: Option<u64>,
@@ -190,7 +191,7 @@ impl Event {
             }
             Self::TokenExpiring { .. } | Self::ExpiryChanged { .. } => 0,
             Self::KeptAsMember(room) => room.as_str().len(),
-            Self::Redirect { url, .. } => url.len(),
+            Self::Redirect { url, .. } => url.as_ref().map_or(0, String::len),
             Self::Error(rejection) => rejection.message.len(),
             Self::RoomError { room, rejection } => room.as_str().len() + rejection.message.len(),
             Self::PresenceError { key, rejection } => key.as_str().len() + rejection.message.len(),

@@ -18,6 +18,7 @@ mod error;
 mod host;
 mod parts;
 mod rebalance;
+mod send_away;
 mod view_log;
 mod watchdog;
 

@@ -1,4 +1,4 @@
-//! Evens out the sessions behind a single URL, where no redirect leads clients to a new node.
+//! Evens out the sessions behind a single URL, where no redirect can name a new node.
 //!
 //! When a node joins or restarts, each node that has more than its share asks some of its clients
 //! to reconnect, in rounds. Only the load balancer decides where they go. So a node starts with one
@@ -10,10 +10,11 @@ use std::time::Duration;
 
 use rand::seq::SliceRandom as _;
 use ringpost_base::id::{Generation, NodeId};
-use ringpost_common::error::CloseCode;
 use ringpost_engine::router::{Router, Session};
 use ringpost_engine::service::BackendService;
 use tokio::time::sleep;
+
+use super::send_away::send_away;
 
 /// The length of a round, which is enough for most clients to reconnect.
 const ROUND: Duration = Duration::from_secs(2);
@@ -22,7 +23,7 @@ const FRUITLESS_ROUNDS_MAX: u32 = 300;
 /// While waiting, a single client is sent in rounds 1, 2, 4 and so on up to this one. Afterward,
 /// only the arrival of new clients at the emptier nodes resumes the rebalancing.
 const LAST_TRIAL_ROUND: u32 = 16;
-/// How many rounds may close several clients in vain. New clients can make a sticky balancer look
+/// How many rounds may move several clients in vain. New clients can make a sticky balancer look
 /// helpful for a round.
 const WASTED_ROUNDS_MAX: u32 = 2;
 /// A node is overfull if it exceeds its share by one session plus this fraction of the share.
@@ -143,16 +144,21 @@ async fn loads(router: &Router, service: &BackendService) -> Option<BTreeMap<Nod
     Some(loads.collect())
 }
 
-/// Closes `count` of the sessions, spread over one round.
+/// Sends `count` of the clients away, spread over one round.
 async fn ask(router: &Router, candidates: &mut Vec<Weak<Session>>, count: u64) {
     let count = u32::try_from(count).unwrap_or(u32::MAX);
     for _ in 0..count {
         let mut open = std::iter::from_fn(|| candidates.pop()).filter_map(|it| it.upgrade());
-        let reason = "another node has fewer clients: reconnect";
-        if open.any(|session| session.outbox().finish(CloseCode::Restart, reason)) {
-            router.counters().moves.inc();
-            sleep(ROUND / count).await;
-        }
+        let Some(session) = open.find(|session| !session.outbox().is_closing()) else {
+            return;
+        };
+        send_away(
+            router,
+            &session,
+            "another node has fewer clients: reconnect",
+        );
+        drop(session);
+        sleep(ROUND / count).await;
     }
 }
 

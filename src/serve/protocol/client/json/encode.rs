@@ -203,7 +203,7 @@ fn event(event: &Event) -> Bytes {
             reason,
             after_ms,
         } => object(Object::Redirect {
-            url,
+            url: url.as_deref(),
             reason: *reason,
             after_ms: *after_ms,
         }),

@@ -145,7 +145,8 @@ pub enum Object<'a> {
         in_ms: u64,
     },
     Redirect {
-        url: &'a str,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        url: Option<&'a str>,
         reason: Reason,
         #[serde(skip_serializing_if = "Option::is_none")]
         after_ms: Option<u64>,

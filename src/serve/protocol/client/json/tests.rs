@@ -962,7 +962,7 @@ fn encodes_events_in_the_documented_format() {
         ),
         (
             Event::Redirect {
-                url: "ws://h:1/ws?user=a&hop=1".into(),
+                url: Some("ws://h:1/ws?user=a&hop=1".into()),
                 reason: Reason::NotOwner,
                 after_ms: None,
             },
@@ -970,7 +970,7 @@ fn encodes_events_in_the_documented_format() {
         ),
         (
             Event::Redirect {
-                url: "wss://h/ws".into(),
+                url: Some("wss://h/ws".into()),
                 reason: Reason::Drain,
                 after_ms: Some(350),
             },

@@ -28,11 +28,14 @@ use ringpost_map::advertised::DiskState;
 use ringpost_net::runtime::tasks::wait_until;
 
 use self::schedule::{Peer, Schedule, has_successor};
+use super::send_away::send_away;
 
 /// How long a drain waits before it first logs what it is waiting for.
 const FIRST_LOG_DELAY: Duration = Duration::from_secs(2);
 /// Interval between subsequent log lines.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
+/// The reason in the Close frame of each session that the drain closes.
+const STOPPING: &str = "the node is stopping";
 
 /// The state of a drain in progress.
 #[derive(Debug)]
@@ -101,20 +104,19 @@ impl Drain {
             if let Some(session) = session.upgrade()
                 && !self.router.move_session(&session)
             {
-                session
-                    .outbox()
-                    .finish(CloseCode::Restart, "the node is stopping");
+                send_away(&self.router, &session, STOPPING);
             }
         }
         // Give the clients time to move, then close the sessions that remain.
         self.wait_for_moves(start, schedule).await;
         for session in self.sessions() {
-            let code = if session.can_be_redirected() {
-                CloseCode::Redirect
-            } else {
-                CloseCode::Restart
-            };
-            session.outbox().finish(code, "the node is stopping");
+            session.finish_after_calls(self.close_code(&session), STOPPING);
+        }
+        let reason = || "clients are waiting for replies";
+        self.wait(start + schedule.latest, reason, has_no_sessions)
+            .await;
+        for session in self.sessions() {
+            session.outbox().finish(self.close_code(&session), STOPPING);
         }
         // Wait for those sessions to end, and then for other nodes to hold our data.
         let reason = || "sessions have not ended yet";
@@ -122,6 +124,17 @@ impl Drain {
         let is_replicated = || self.may_stop() || self.router.under_replicated() == 0;
         self.wait(deadline, || self.handoff_blocker(), is_replicated)
             .await;
+    }
+
+    /// Returns the close code for a session that has not moved in time.
+    fn close_code(&self, session: &Session) -> CloseCode {
+        let redirects = &self.router.sessions.redirects;
+        let has_own_url = redirects.can_redirect_to(&self.router.topology().view, self.router.me());
+        if has_own_url && session.can_be_redirected() {
+            CloseCode::Redirect
+        } else {
+            CloseCode::Restart
+        }
     }
 
     /// Waits until all sessions have ended, or until `schedule` says to close the remaining ones.

@@ -59,8 +59,8 @@ pub fn has_successor(peers: &[Peer], waited: Duration) -> bool {
 pub struct Schedule {
     /// The period over which sessions are redirected, or closed if they have nowhere to go.
     pub spread: Duration,
-    /// The latest time at which any session is closed.
-    latest: Duration,
+    /// The latest time at which any session is closed, even if it has a pending call.
+    pub latest: Duration,
 }
 
 impl Schedule {

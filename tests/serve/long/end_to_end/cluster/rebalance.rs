@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use ringpost_testkit::wait::scaled;
-use ringpost_testkit::{Client, Cluster, Event, TIMEOUT, holds_for, wait_until};
+use ringpost_testkit::{Client, Cluster, TIMEOUT, holds_for, wait_until};
 
-/// Clients that reconnect through a least-connections balancer whenever they are closed.
+/// Clients that reconnect through a least-connections balancer whenever they are redirected.
 struct Clients(Vec<(usize, Client)>);
 
 impl Clients {
@@ -23,12 +23,12 @@ impl Clients {
         self.0.iter().filter(|(at, _)| *at == node).count()
     }
 
-    /// Reconnects the closed clients to one of the first `nodes` nodes, and returns their number.
+    /// Reconnects the redirected clients to one of the first `nodes` nodes, and returns their number.
     fn reconnect(&mut self, cluster: &Cluster, nodes: usize) -> usize {
         let mut count = 0;
         for user in 0..self.0.len() {
-            if let Some(Event::Close(code, _)) = self.0[user].1.event(Duration::from_millis(1)) {
-                assert_eq!(code, Some(1012));
+            if let Some(text) = self.0[user].1.text(Duration::from_millis(1)) {
+                assert_eq!(text, r#"{"type":"redirect","reason":"moved","after_ms":0}"#);
                 let node = (0..nodes).min_by_key(|node| self.count_on(*node));
                 let node = node.expect("a node");
                 let url = cluster.nodes[node].url(&format!("u{user}"));

@@ -148,17 +148,17 @@ fn drain_staggers_the_closes_of_clients_it_cannot_redirect() {
     cluster.nodes[0].signal(Signal::Terminate);
     let closes = closes(clients, 2 * TIMEOUT);
     assert_no_herd(&closes, Duration::from_secs(4));
-    // No client was redirected, so the node has no reason to wait for any to move.
+    // All sessions have ended, so the node has no reason to wait.
     let status = cluster.nodes[0].wait_exit(scaled(Duration::from_secs(3)));
     assert_eq!(status.code(), Some(0));
 }
 
 #[test]
-fn drain_with_few_clients_it_cannot_redirect_ends_immediately() {
+fn drain_soon_closes_a_client_that_ignores_a_redirect_without_a_url() {
     let mut cluster = Cluster::of(2, &[]);
     let mut guest = session_at(&cluster, 0, &cluster.user_of(1, "u"));
     cluster.nodes[0].signal(Signal::Terminate);
-    let (_, code) = guest.read_to_close(scaled(Duration::from_secs(2)));
+    let (_, code) = guest.read_to_close(scaled(Duration::from_secs(4)));
     assert_eq!(code, Some(1012));
     let status = cluster.nodes[0].wait_exit(scaled(Duration::from_secs(3)));
     assert_eq!(status.code(), Some(0));

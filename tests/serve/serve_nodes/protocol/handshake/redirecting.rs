@@ -249,7 +249,11 @@ fn with_redirect_never_nodes_serve_all_clients_until_a_drain_closes_them() {
     cluster.nodes[at].signal(Signal::Terminate);
     for client in &mut clients {
         let (texts, code) = client.read_to_close(3 * TIMEOUT);
-        assert_eq!((texts, code), (Vec::new(), Some(1012)));
+        assert_eq!(
+            texts,
+            [r#"{"type":"redirect","reason":"drain","after_ms":0}"#]
+        );
+        assert_eq!(code, Some(1012));
     }
 }
 

@@ -332,7 +332,7 @@ pub(super) fn with_backend(
     start_with_backend(Cluster::reserve(1).with_rules(rules), keys, backend, args)
 }
 
-fn start_with_backend(
+pub(super) fn start_with_backend(
     reserved: Cluster,
     keys: &KeyFile,
     backend: SocketAddr,

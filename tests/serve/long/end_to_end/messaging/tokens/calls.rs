@@ -7,10 +7,10 @@ use std::sync::{Arc, RwLock};
 use ringpost_testkit::client::{Client, outcome};
 use ringpost_testkit::issuer::{Issuer, KeyFile};
 use ringpost_testkit::wait::{TIMEOUT, wait_until};
-use ringpost_testkit::{Cluster, cluster};
+use ringpost_testkit::{Cluster, Signal, cluster};
 use serde_json::{Value, json};
 
-use super::access::{backend, join, send_request, session, with_backend};
+use super::access::{backend, join, send_request, session, start_with_backend, with_backend};
 
 const RULES: &str = "[[room]]\nname = '*'\njoin = 'anyone'\nsend = 'anyone'";
 
@@ -171,5 +171,46 @@ fn a_backends_message_skips_the_calling_session_if_asked_to() {
             assert_eq!(other_tab.expect("message")["id"], **id);
         }
         assert_eq!(caller.expect("message")["id"], ids[1]);
+    }
+}
+
+#[test]
+fn a_stopping_node_replies_to_pending_calls_before_it_closes_their_sessions() {
+    for (nodes, mode) in [(3, "never"), (3, "auto"), (1, "auto")] {
+        let gate = Arc::new(RwLock::new(()));
+        let closed = gate.write().expect("no thread has panicked");
+        let waiting = Arc::clone(&gate);
+        let arrived = Arc::new(AtomicUsize::new(0));
+        let counter = Arc::clone(&arrived);
+        let (address, _) = backend(move |_| {
+            counter.fetch_add(1, Ordering::Relaxed);
+            drop(waiting.read());
+            r#"{"result":1}"#.to_owned()
+        });
+        let issuer = Issuer::new("k");
+        let keys = KeyFile::of(&[&issuer]);
+        let reserved = Cluster::reserve(nodes).with_rules(RULES);
+        let mut cluster = start_with_backend(reserved, &keys, address, &["--redirect", mode]);
+        let user = cluster.user_of(0, "u");
+        let [mut caller, mut idle] = [(); 2].map(|()| {
+            let token = issuer.token(&user, 600);
+            Client::welcomed(&format!(
+                "ws://{}/ws?token={token}",
+                cluster.nodes[0].listen
+            ))
+            .0
+        });
+        caller.send_json(&json!({"type": "call", "id": "c", "method": "m"}));
+        wait_until(TIMEOUT, "the backend has the call", || {
+            arrived.load(Ordering::Relaxed) == 1
+        });
+        cluster.nodes[0].signal(Signal::Terminate);
+        // Neither client follows its redirect, so the node now tries to close both sessions.
+        idle.read_to_close(2 * TIMEOUT);
+        drop(closed);
+        let (texts, _) = caller.read_to_close(TIMEOUT);
+        let has = |kind: &str| texts.iter().any(|text| text.contains(kind));
+        assert!(has("result"), "{nodes} nodes, {mode}: {texts:?}");
+        assert_eq!(has("redirect"), nodes > 1, "{texts:?}");
     }
 }

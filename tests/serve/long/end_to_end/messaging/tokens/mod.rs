@@ -234,8 +234,8 @@ fn behind_one_url_every_node_serves_every_user_and_a_drain_closes_sessions() {
     let (messages, code) = guest.read_to_close(3 * TIMEOUT);
     assert_eq!(code, Some(1012), "{messages:?}");
     assert!(
-        messages.is_empty(),
-        "the client got a redirect: {messages:?}"
+        messages.iter().all(|text| !text.contains("url")),
+        "the client got a URL: {messages:?}"
     );
 }
 
