@@ -171,8 +171,10 @@ export interface RoomList<Body = any> {
 export interface Member {
   user: string;
   rights: Rights;
-  /** The member's read position. */
+  /** The position up to which the member has marked messages as read. */
   read: Position;
+  /** The member cannot see, and so has not read, the messages up to this offset. */
+  hidden_through?: number;
   /** Member data set by the backend, such as a display name. */
   data: Data;
 }

@@ -249,7 +249,7 @@ export declare function conversations<Body = any>(
   options?: ConversationsOptions,
 ): Conversations<Body>;
 
-/** Returns the members who have read a message, excluding its sender. */
+/** Returns the members who have marked a message as read, excluding its sender. */
 export declare function readersOf(
   chat: Pick<ChatSnapshot, "members">,
   message: { from: string; offset?: number },

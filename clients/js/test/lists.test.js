@@ -84,6 +84,52 @@ describe("the live lists", { skip: withoutCluster }, () => {
     }
   });
 
+  it("show nobody as a reader of a message that they have not marked as read", async (test) => {
+    const node = await start(test, 1);
+    await seedRoom(node, ["one", "two"]);
+    const live = async (user) => {
+      const opened = open(test, { url: node.url, user });
+      await becomes(states(opened.list, opened.chat), both("live", undefined));
+      return opened;
+    };
+    const ben = await live("ben");
+    const readers = ({ chat }) => () => chat.snapshot().messages.map((it) => readersOf(chat.snapshot(), it).join());
+    await call(node, "PATCH", "/v1/rooms/team/members", { add: ["agent"] });
+    await call(node, "PATCH", "/v1/rooms/team/members", { add: ["trainee"], history: false });
+    await becomes(() => ben.chat.snapshot().memberCount, 4);
+    assert.deepEqual(readers(ben)(), ["", ""]);
+    const [agent, trainee] = [await live("agent"), await live("trainee")];
+    assert.equal(agent.list.snapshot().unread, 0);
+
+    await agent.client.send({ room: "team" }, "three");
+    await becomes(readers(ben), ["", "", ""]);
+    await becomes(() => trainee.chat.snapshot().messages.length, 1);
+    trainee.chat.markRead();
+    await becomes(readers(ben), ["", "", "trainee"]);
+    agent.chat.markRead(agent.chat.snapshot().messages[0]);
+    await becomes(readers(ben), ["agent", "", "trainee"]);
+    await becomes(readers(await live("ben")), ["agent", "", "trainee"]);
+    agent.chat.markRead();
+    await becomes(readers(ben), ["agent", "agent", "trainee"]);
+  });
+
+  it("show the same readers after an import, and keep new members out of them", async (test) => {
+    const path = await directory(test);
+    const node = await start(test, 1, ["--archive", "--data-dir", join(path, "data")]);
+    const ts = Date.now() - 60_000;
+    const members = { all: {}, first: { read: ts }, reader: { reader: true }, skipped: { read: ts, reader: false } };
+    const lines = [
+      ...Object.entries(members).map(([user, fields]) => ({ type: "member", user, ...fields })),
+      ...[0, 1].map((index) => ({ type: "message", from: "ben", id: `m${index}`, ts: ts + index, body: index })),
+    ];
+    await writeFile(join(path, "lines"), lines.map((line) => `${JSON.stringify({ room: "team", ...line })}\n`).join(""));
+    await promisify(execFile)(binary, ["import", "--node", `http://${node.adminAddress}`, join(path, "lines")]);
+    await call(node, "PATCH", "/v1/rooms/team/members", { add: ["new"] });
+    const { list, chat } = open(test, { url: node.url, user: "all" });
+    await becomes(() => chat.snapshot().messages.map((it) => readersOf(chat.snapshot(), it).join()), ["first,reader", "reader"]);
+    assert.equal(list.snapshot().unread, 0);
+  });
+
   it("report why they are still loading", async (test) => {
     const { list, chat } = open(test, { url: "ws://127.0.0.1:1", token: () => undefined });
     await becomes(states(list, chat), both("loading", "no_token"));

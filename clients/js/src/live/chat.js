@@ -211,11 +211,24 @@ export class Chat {
     // Unlike the last message's position, `top` also covers the end of a streamed message and any
     // messages that are no longer stored.
     const position = upTo ?? timeline.top;
-    if (isRead || !position) return;
+    if (!position || (isRead && this.#isReader(position))) return;
     this.marker.mark(position);
     // A read that does not advance the position triggers no event, so an incorrect unread count
     // would otherwise persist.
     list.verifyRoom(this.room);
+  }
+
+  /**
+   * Returns whether the user has marked the others' messages up to a position as read. The room
+   * list cannot tell, because a new member has nothing unread without having read anything.
+   * @param {import("../../index.d.ts").Position} position
+   */
+  #isReader({ offset }) {
+    const me = this.#shared.host.user();
+    const read = this.readers.members.find(({ user }) => user === me)?.read.offset ?? 0;
+    return this.timeline
+      .all()
+      .every((it) => it.from === me || it.offset <= read || it.offset > offset);
   }
 
   close() {

@@ -20,6 +20,7 @@ const now = () => performance.now();
 export const readersOf = ({ members }, { from, offset = Infinity }) =>
   members
     .filter(({ user, read }) => user !== from && read.offset >= offset)
+    .filter(({ hidden_through = 0 }) => offset > hidden_through)
     .map(({ user }) => user);
 
 /**

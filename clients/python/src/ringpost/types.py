@@ -375,6 +375,8 @@ class RoomMembersMember(TypedDict):
     user: str
     rights: Rights
     read: Position
+    hidden_through: NotRequired[int]
+    """The member cannot see, and so has not read, the messages up to this offset."""
     data: Data
 
 

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use ringpost_common::error::Outcome;
 use ringpost_common::id::{RoomName, StreamKey, UserId};
 use ringpost_common::rpc::Rpc;
-use ringpost_replication::Position;
+use ringpost_replication::{Offset, Position};
 use serde::{Deserialize, Serialize};
 
 use crate::features::conversation::Conversation;
@@ -209,6 +209,7 @@ impl Command for ListMembers {
                 user: user.clone(),
                 permissions: member.permissions,
                 read: room.view.position(member.read),
+                hidden_through: room.hidden_through(&member),
                 data,
             });
         }
@@ -274,8 +275,11 @@ pub struct Member {
     pub user: UserId,
     /// Whether the member may send.
     pub permissions: Permissions,
-    /// The member's read position.
+    /// The position up to which the member has marked messages as read.
     pub read: Position,
+    /// The member cannot see, and so has not read, the messages up to this offset.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hidden_through: Option<Offset>,
     /// The data that a backend has set for the member.
     pub data: Data,
 }
@@ -380,11 +384,13 @@ pub fn add_member_operation(
     version: Version,
 ) -> Operation {
     let key = Key::Member(user.clone());
+    let last = tally::last_offset(replica, room);
     let new = || MembershipRecord {
         permissions: Permissions::default(),
         hides_history: false,
         since: version,
-        read: tally::last_offset(replica, room),
+        read: last,
+        marked: (last > 0).then_some(0),
         count: tally::last_number(replica, room),
         has_read: false,
         is_pending: true,
@@ -408,7 +414,8 @@ pub fn add_member_operation(
     // An imported member may have unread messages from before it was added.
     let has_unread = record.count < tally::last_number(replica, room);
     if record.hides_history && !before.hides_history && has_unread {
-        record = read_positions::skip(replica, room, &record, Version::default());
+        record = read_positions::skip(replica, room, &record, Version::default())
+            .with_marked(record.marked_through());
     }
     Operation::put(room, key, Versioned::member(record, version))
 }

@@ -198,7 +198,8 @@ pub(crate) fn advanced(
         has_read: before.has_read || read >= before.read,
         details: before.details.between(count, Number::MAX),
         ..*before
-    };
+    }
+    .with_marked(read.max(before.marked_through()));
     (record != *before).then(|| Versioned::member(record, version))
 }
 
@@ -254,7 +255,8 @@ pub(super) fn report(tx: &mut Transaction<'_>, is_saved: impl Fn(&Replica, &Stre
             .unwrap_or(0),
     };
     let has_read = |row: &Row| {
-        row.offset > after && matches!(&row.state.value, Value::Member(it) if it.has_read)
+        row.offset > after
+            && matches!(&row.state.value, Value::Member(it) if it.has_read || it.marked > Some(0))
     };
     let is_new = tx.owner.reads_reported.is_none();
     let rooms = replica.rows().with_tallies();

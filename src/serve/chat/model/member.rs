@@ -69,7 +69,8 @@ pub struct Membership {
     pub since: Version,
     /// Whether messages with a version below `since` are hidden from the member.
     pub hides_history: bool,
-    /// The member has read everything up to this offset.
+    /// The member has marked everything up to this offset as read. Its unread messages may start
+    /// later: see [`MembershipRecord::marked`].
     pub read: Offset,
 }
 
@@ -90,7 +91,11 @@ pub struct MembershipRecord {
     pub permissions: Permissions,
     pub hides_history: bool,
     pub since: Version,
+    /// Messages up to this offset do not count as unread.
     pub read: Offset,
+    /// How far the member has really read, while `read` is ahead of that because it has skipped
+    /// messages, such as those from before the membership. This is what other members see.
+    pub marked: Option<Offset>,
     /// Messages up to this sequence number have been read, or predate `since`.
     pub count: Number,
     /// Whether the member has read or sent anything. If not, `count` only marks where the
@@ -107,6 +112,17 @@ impl MembershipRecord {
     /// See [`Membership::visible_from`].
     pub fn visible_from(&self) -> Version {
         self.shown(Version::default()).visible_from()
+    }
+
+    /// Returns the offset up to which the member has marked messages as read.
+    pub(crate) fn marked_through(&self) -> Offset {
+        self.marked.unwrap_or(self.read)
+    }
+
+    /// Returns the record of a member that has marked messages as read only up to `through`.
+    pub(crate) fn with_marked(self, through: Offset) -> Self {
+        let marked = (through < self.read).then_some(through);
+        Self { marked, ..self }
     }
 
     /// Applies the effect of the member's own message at offset `at`.
@@ -144,7 +160,7 @@ impl MembershipRecord {
             permissions: self.permissions,
             since: self.since,
             hides_history: self.hides_history,
-            read: self.read,
+            read: self.marked_through(),
         }
     }
 }

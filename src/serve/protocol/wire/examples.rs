@@ -1158,6 +1158,7 @@ fn member_operations() -> Vec<Operation> {
         read: 12,
         count: 6,
         has_read: true,
+        marked: None,
         is_pending: true,
         notice: 15,
         details: MemberDetails {

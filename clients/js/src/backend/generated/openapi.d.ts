@@ -1195,6 +1195,11 @@ export interface components {
                 user: string;
                 rights: components["schemas"]["Rights"];
                 read: components["schemas"]["Position"];
+                /**
+                 * Format: int64
+                 * @description The member cannot see, and so has not read, the messages up to this offset.
+                 */
+                hidden_through?: number;
                 data: components["schemas"]["Data"];
             }[];
             /** @description Pass this as `after` to fetch the next page. Omitted on the last page. */

@@ -74,6 +74,8 @@ struct MemberLine<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     read: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    reader: Option<bool>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     history: Option<bool>,
     #[serde(skip_serializing_if = "Option::is_none")]
     added_ts: Option<u64>,
@@ -207,6 +209,7 @@ impl MemberLine<'_> {
             hides_history: self.history == Some(false),
             since,
             read: 0,
+            marked: (!self.reader.unwrap_or(self.read.is_some())).then_some(0),
             count: 0,
             has_read: self.read.is_some(),
             is_pending: true,
@@ -308,6 +311,7 @@ pub fn member_line(
     read: Option<u64>,
 ) -> String {
     let prefs = &member.details.prefs;
+    let is_reader = member.marked.is_none();
     let added_after = (member.since.0 % 1000) as u16;
     to_json(&MemberLine {
         r#type: Kind::Member,
@@ -315,6 +319,7 @@ pub fn member_line(
         user: user.as_str().into(),
         rights: Some(member.permissions).filter(|own| *own != Permissions::default()),
         read,
+        reader: (member.count > 0 && is_reader != read.is_some()).then_some(is_reader),
         history: member.hides_history.then_some(false),
         added_ts: Some(member.since.unix_ms()),
         added_after: (member.hides_history && added_after > 0).then_some(added_after),

@@ -48,6 +48,9 @@ struct MemberObject<'a> {
     #[serde(rename = "rights")]
     permissions: Permissions,
     read: PositionFields,
+    /// The member cannot see, and so has not read, the messages up to this offset.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    hidden_through: Option<u64>,
     #[schema(value_type = Data)]
     data: CheckedJson<'a>,
 }
@@ -59,6 +62,7 @@ impl<'a> MemberList<'a> {
             user: member.user.as_str(),
             permissions: member.permissions,
             read: member.read.into(),
+            hidden_through: member.hidden_through,
             data: CheckedJson(member.data.as_str()),
         });
         Self {

@@ -205,6 +205,7 @@ pub fn replies() -> Vec<(&'static str, ReplyBody)> {
                 user: user("bob"),
                 permissions,
                 read,
+                hidden_through: None,
                 data: data(),
             }],
             more: true,
