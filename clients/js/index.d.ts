@@ -467,6 +467,8 @@ export interface EventMap<Body = any> {
    * duplicates. Intended for debugging and for live lists. Listening does not consume messages.
    */
   frame: { type: string; [field: string]: any };
+  /** The application has called `close`. Requests that a listener makes are still sent. */
+  closing: Record<string, never>;
   /** The final event. `error` is absent if the application closed the client. */
   closed: { error?: RingpostError };
 }
@@ -618,7 +620,10 @@ export interface Client<Body = any> extends AsyncIterable<Message<Body>> {
    * Room messages do not need to be acknowledged.
    */
   ack(position: Position | Message): void;
-  /** Waits for pending receipts, acknowledges consumed messages, and closes the connection. */
+  /**
+   * Sends pending read positions, waits for pending receipts, acknowledges consumed messages, and
+   * closes the connection.
+   */
   close(): Promise<void>;
 }
 

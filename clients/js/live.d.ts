@@ -229,8 +229,8 @@ export interface Conversations<Body = any> extends Store<ListSnapshot<Body>> {
   /** Opens a live view of a conversation. The same room can be opened more than once. */
   open: (room: string, options?: ChatOptions) => Chat<Body>;
   /**
-   * Closes the list and its open chats. Unsent messages stay in the outbox, and the client stays
-   * connected.
+   * Closes the list and its open chats. Pending read positions are sent, unsent messages stay in
+   * the outbox, and the client stays connected.
    */
   close: () => void;
 }

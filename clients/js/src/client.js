@@ -23,6 +23,7 @@ class Client {
   /** @type {import("../index.d.ts").State} */
   #state = { state: "connecting" };
   #closed;
+  #isClosing = false;
   /** The rooms that have a `read` request in flight. */
   #reads = new Map();
   ready;
@@ -279,6 +280,10 @@ class Client {
   }
 
   close() {
+    if (!this.#isClosing) {
+      this.#isClosing = true;
+      this.#events.emit("closing", {});
+    }
     for (const active of [...this.#reads.values()]) active.sendNext?.();
     this.#run((machine) => machine.close());
     return this.#closed;

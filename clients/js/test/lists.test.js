@@ -130,6 +130,18 @@ describe("the live lists", { skip: withoutCluster }, () => {
     assert.equal(list.snapshot().unread, 0);
   });
 
+  for (const closed of [["client"], ["chat", "client"], ["list", "client"]]) {
+    it(`send a pending read position on closing the ${closed.join(" and the ")}`, async (test) => {
+      const node = await start(test, 1);
+      await seedRoom(node, ["one", "two", "three"]);
+      const ann = open(test, { url: node.url, user: "ann" });
+      await becomes(content(ann.list, ann.chat), [3, "live", ["one", "two", "three"]]);
+      for (const message of ann.chat.snapshot().messages) ann.chat.markRead(message);
+      await Promise.all(closed.map((name) => ann[name].close()));
+      assert.equal((await open(test, { url: node.url, user: "ann" }).client.rooms()).unread, 0);
+    });
+  }
+
   it("report why they are still loading", async (test) => {
     const { list, chat } = open(test, { url: "ws://127.0.0.1:1", token: () => undefined });
     await becomes(states(list, chat), both("loading", "no_token"));

@@ -180,6 +180,7 @@ export function conversations(client, { storage, user } = {}) {
       run(() => model.onFrame({ ...change, type: "presence_change" })),
     ),
     client.on("state", onState),
+    client.on("closing", model.flushReads),
   ];
   if (storage) mirror(storage);
   onState(client);
@@ -237,6 +238,7 @@ export function conversations(client, { storage, user } = {}) {
       };
     },
     close() {
+      model.flushReads();
       subscribers.clear();
       for (const remove of listeners) remove();
       onState({ state: "closed" });

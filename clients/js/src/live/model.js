@@ -129,6 +129,11 @@ export function createModel(host) {
 
     offline,
 
+    /** Hands the pending read positions to the client, because there may be no further tick. */
+    flushReads() {
+      if (!shared.hasEnded) for (const { marker } of chats) marker.flush();
+    },
+
     /**
      * Stops permanently, keeping the current content. Every snapshot becomes `failed`, including
      * those of chats opened later.

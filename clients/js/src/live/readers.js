@@ -179,6 +179,15 @@ export class ReadMarker extends View {
     return this.#target !== this.#accepted;
   }
 
+  /** Sends the latest position without waiting for its turn. */
+  flush() {
+    if (this.isPending) this.host.request(this.#request(), () => {});
+  }
+
+  #request() {
+    return { type: "read", room: this.#room, ...this.#target };
+  }
+
   clear() {
     this.#target = this.#accepted = undefined;
   }
@@ -186,7 +195,7 @@ export class ReadMarker extends View {
   /** @returns {Job} */
   *load() {
     const target = this.#target;
-    if (this.isPending) yield { type: "read", room: this.#room, ...target };
+    if (this.isPending) yield this.#request();
     this.#accepted = target;
   }
 
