@@ -29,7 +29,7 @@ function findBinary() {
   if (!version) {
     fail(
       `no binary is available for ${platform}. Linux and macOS are supported, on x64 and arm64.\n` +
-        "On Windows, use WSL. Elsewhere, build it with Rust: cargo install --locked ringpost",
+        "On Windows, use WSL. Elsewhere, build it in a clone: cargo install --locked --path .",
     );
   }
   try {

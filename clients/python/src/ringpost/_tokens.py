@@ -23,7 +23,7 @@ def sign_token(
         claims: `sub` is the user ID. `rooms` and `users` grant permissions, such as
             `{"news:*": "r"}`. Room members need no additional permissions.
         key: The contents of `--jwt-secret-file` or, for algorithms other than HMAC, a PEM-encoded
-            private key. Private keys require `ringpost[crypto]`.
+            private key. Private keys require `PyJWT[crypto]`.
         expires_in_s: The token's lifetime. Ignored if the claims include `exp`.
         alg: The JWT algorithm name.
         kid: Identifies the key among those in `--jwt-keys`.
