@@ -53,8 +53,8 @@ async fn respond(
     handle: &Handle,
 ) -> Result<Response<Full<Bytes>>, Infallible> {
     let (status, text) = match notify(request, from, handle).await {
-        Ok(Receipt::Accepted { copies, .. }) => {
-            (StatusCode::ACCEPTED, format!("stored on {copies} nodes"))
+        Ok(Receipt::Accepted { replicas, .. }) => {
+            (StatusCode::ACCEPTED, format!("stored on {replicas} nodes"))
         }
         Ok(Receipt::Sent) => (StatusCode::ACCEPTED, "sent".to_owned()),
         Ok(Receipt::Failed { code, message, .. }) => (

@@ -34,7 +34,7 @@ impl Counts {
         let sum = |name| all.iter().map(|metrics| metrics.sum(name)).sum();
         Self {
             accepted: sum("ringpost_accepted_total"),
-            rejected: sum("ringpost_refusals_total"),
+            rejected: sum("ringpost_rejections_total"),
             shed: sum("ringpost_requests_shed_total"),
             unknown: sum("ringpost_unknown_total"),
             suspicions: sum("ringpost_suspicions_total"),

@@ -21,7 +21,7 @@ type Counted = (Instant, f64);
 
 /// The counters to sample. The benchmark cannot count rejections on the client side, because the
 /// client library retries them internally.
-const COUNTERS: [&str; 2] = ["ringpost_refusals_total", "process_cpu_seconds_total"];
+const COUNTERS: [&str; 2] = ["ringpost_rejections_total", "process_cpu_seconds_total"];
 
 /// Samples the increase of a node's [`COUNTERS`] once per second.
 struct Watcher {

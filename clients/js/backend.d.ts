@@ -281,12 +281,12 @@ export declare function signToken(
 
 export type WebhookEvent = WebhookSchemas["Event"];
 /** The body of a callback request. */
-export type Question = WebhookSchemas["Question"];
+export type Callback = WebhookSchemas["Callback"];
 /** The response to a callback with the given action. Send it as JSON with status 200. */
-export type Answer<Action extends Question["action"] = Question["action"]> = Action extends
+export type CallbackResponse<Action extends Callback["action"] = Callback["action"]> = Action extends
   "check" | "connect" | "call"
-  ? WebhookSchemas[`${Capitalize<Action>}Answer`]
-  : WebhookSchemas["AccessAnswer"];
+  ? WebhookSchemas[`${Capitalize<Action>}Response`]
+  : WebhookSchemas["AccessResponse"];
 
 type AnyHeaders = Headers | Record<string, string | string[] | undefined>;
 /**
@@ -312,6 +312,6 @@ export declare function verifyEvents(
 ): Promise<WebhookEvent[]>;
 
 /** Like `verifyEvents`, but verifies a callback request to `--access-url` and returns its body. */
-export declare function verifyQuestion(request: SignedRequest, secrets: Secrets): Promise<Question>;
+export declare function verifyCallback(request: SignedRequest, secrets: Secrets): Promise<Callback>;
 
 export type Secrets = string | readonly string[];

@@ -115,7 +115,7 @@ export interface Reacted extends Position {
 export type Part = Record<string, any>;
 
 /** A member's permissions: read-only or read-write. */
-export type Rights = "r" | "rw";
+export type Permissions = "r" | "rw";
 
 /**
  * Which of a room's unread messages count toward the user's total and trigger push notifications.
@@ -131,7 +131,7 @@ export interface Prefs {
 /** A room that the user is a member of. */
 export interface Conversation<Body = any> {
   room: string;
-  rights: Rights;
+  permissions: Permissions;
   /**
    * Number of messages from other users after the read position. An open message counts from the
    * position where it ends.
@@ -170,7 +170,7 @@ export interface RoomList<Body = any> {
 
 export interface Member {
   user: string;
-  rights: Rights;
+  permissions: Permissions;
   /** The position up to which the member has marked messages as read. */
   read: Position;
   /** The member cannot see, and so has not read, the messages up to this offset. */
@@ -189,10 +189,10 @@ export interface MemberList {
 /**
  * Why the client is requesting a token:
  * - `connect`: it is opening a connection.
- * - `refused`: a node rejected the previous token.
+ * - `rejected`: a node rejected the previous token.
  * - `expiring`: the current token is about to expire.
  */
-export type TokenReason = "connect" | "refused" | "expiring";
+export type TokenReason = "connect" | "rejected" | "expiring";
 
 export interface Options {
   /**
@@ -336,7 +336,7 @@ export interface Receipt {
    */
   status: "accepted" | "sent";
   /** Number of nodes that stored the message. */
-  copies?: number;
+  replicas?: number;
   /** The cluster had already accepted the message in an earlier attempt. */
   duplicate?: boolean;
 }
@@ -489,7 +489,7 @@ export interface Client<Body = any> extends AsyncIterable<Message<Body>> {
   readonly session: string | undefined;
   /** The inbox position of the last consumed message. Persist it to pass as `resume` later. */
   readonly position: Position | undefined;
-  readonly stats: { reconnects: number; redirects: number; repeatsDropped: number };
+  readonly stats: { reconnects: number; redirects: number; duplicatesDropped: number };
   /** Like `position`, but for a room. Persist it to pass to `join` as `since`. */
   roomPosition(room: string): Position | undefined;
   /** Adds an event listener. Returns a function that removes it. */

@@ -29,15 +29,15 @@ groups:
           description: "The node is draining, has not found its cluster, is isolated from it, or is still taking over partitions."
           runbook_url: docs/reference/alerts.md#alert-ringpostnotready
 
-      - alert: RingpostNoMajority
-        expr: ringpost_has_majority == 0
+      - alert: RingpostNoQuorum
+        expr: ringpost_has_quorum == 0
         for: 1m
         labels:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} cannot reach a quorum of voters"
           description: "The node cannot store messages until enough voters return or are removed."
-          runbook_url: docs/reference/alerts.md#alert-ringpostnomajority
+          runbook_url: docs/reference/alerts.md#alert-ringpostnoquorum
 
       - alert: RingpostPartitionsUnavailable
         expr: ringpost_partitions_unavailable > 0
@@ -119,15 +119,15 @@ groups:
           description: "If the node fails now, accepted messages may be lost."
           runbook_url: docs/reference/alerts.md#alert-ringpostunderreplicated
 
-      - alert: RingpostPeersRefused
-        expr: increase(ringpost_peers_refused_total[5m]) + increase(ringpost_peer_tls_errors_total[5m]) > 0
+      - alert: RingpostPeersRejected
+        expr: increase(ringpost_peers_rejected_total[5m]) + increase(ringpost_peer_tls_errors_total[5m]) > 0
         for: 10m
         labels:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} is rejecting peer connections"
           description: "The caller has a mismatched cluster name, secret or certificate, or is not a Ringpost node."
-          runbook_url: docs/reference/alerts.md#alert-ringpostpeersrefused
+          runbook_url: docs/reference/alerts.md#alert-ringpostpeersrejected
 
       - alert: RingpostVersionsDiffer
         expr: count by (job) (count by (job, version) (ringpost_build_info)) > 1
@@ -317,15 +317,15 @@ groups:
           description: "The node's standard error is closed or is being read too slowly."
           runbook_url: docs/reference/alerts.md#alert-ringpostloglinesdropped
 
-      - alert: RingpostBackendUnanswered
-        expr: increase(ringpost_access_unanswered_total[2m]) > 0
+      - alert: RingpostBackendUnresponsive
+        expr: increase(ringpost_callbacks_failed_total[2m]) > 0
         for: 5m
         labels:
           severity: critical
         annotations:
           summary: "The backend at --access-url is not responding to {{ $labels.instance }}"
           description: "Client requests that depend on a callback are failing."
-          runbook_url: docs/reference/alerts.md#alert-ringpostbackendunanswered
+          runbook_url: docs/reference/alerts.md#alert-ringpostbackendunresponsive
 
       - alert: RingpostRoomMessagesDropped
         expr: increase(ringpost_room_messages_dropped_total[2m]) > 0
@@ -354,7 +354,7 @@ groups:
           severity: warning
         annotations:
           summary: "The webhook is behind: an event on {{ $labels.instance }} has waited {{ $value | humanizeDuration }}"
-          description: "The receiver is unreachable or too slow. Once the backlog reaches --max-feed-share, events from the busiest senders are dropped."
+          description: "The receiver is unreachable or too slow. Once the backlog reaches --max-feed-quota, events from the busiest senders are dropped."
           runbook_url: docs/reference/alerts.md#alert-ringpostfeedlags
 
       - alert: RingpostArchiveLags
@@ -364,7 +364,7 @@ groups:
           severity: warning
         annotations:
           summary: "The archive is behind: an event on {{ $labels.instance }} has waited {{ $value | humanizeDuration }}"
-          description: "The database is unreachable or too slow. As the backlog nears --max-feed-share, writes to conversations fail, starting with the busiest senders."
+          description: "The database is unreachable or too slow. As the backlog nears --max-feed-quota, writes to conversations fail, starting with the busiest senders."
           runbook_url: docs/reference/alerts.md#alert-ringpostarchivelags
 
       - alert: RingpostArchiveLostWrites

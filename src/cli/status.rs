@@ -63,7 +63,7 @@ fn availability(cluster: &Value) -> Vec<String> {
             "missing   {node} is running without its previous data directory"
         ));
     }
-    if cluster["majority"] == false {
+    if cluster["quorum"] == false {
         // Skip the partition counts, because without a quorum the map may be far out of date.
         lines.push("quorum    no: this node cannot store messages".to_owned());
         return lines;
@@ -171,8 +171,8 @@ fn advice(cluster: &Value, address: &str) -> Vec<String> {
             || missing.contains(voter)
             || items(&cluster["members"]).all(|member| member["id"] != **voter)
     });
-    let lacks_quorum = cluster["majority"] == false && 2 * lost_votes.count() >= voters.len();
-    if cluster["majority"] == false && (!lacks_quorum || absent.len() + missing.len() == 0) {
+    let lacks_quorum = cluster["quorum"] == false && 2 * lost_votes.count() >= voters.len();
+    if cluster["quorum"] == false && (!lacks_quorum || absent.len() + missing.len() == 0) {
         let safe = if failed_disks(cluster).next().is_some() {
             "free space on the failed disks or repair them, and start any absent nodes"
         } else {
@@ -337,7 +337,7 @@ mod tests {
             "members": [{"id": "n1"}, {"id": "n2"}],
             "voters": ["n1", "n2", "n3"],
             "absent": ["n2"],
-            "majority": false,
+            "quorum": false,
             "partitions": {"waiting_for": {"n2": 5}},
         });
         let lines = advice(&cluster, "a:1");

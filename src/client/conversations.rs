@@ -32,7 +32,6 @@ pub struct Conversation {
     /// The room name.
     pub room: String,
     /// The member's permissions in the room.
-    #[serde(rename = "rights")]
     pub permissions: Permissions,
     /// The number of messages from other users after [`Self::read`]. A streamed message counts
     /// from the point at which it is closed.
@@ -84,7 +83,6 @@ pub struct Member {
     /// The user ID.
     pub user: String,
     /// The member's permissions in the room.
-    #[serde(rename = "rights")]
     pub permissions: Permissions,
     /// The position up to which the member has marked messages as read.
     pub read: Position,

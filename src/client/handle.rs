@@ -102,7 +102,7 @@ impl Client {
     /// # async fn run(client: &Client) {
     /// let lobby = Recipient::room("lobby");
     /// match client.send(&lobby, "hello", SendOptions::default()).await {
-    ///     Ok(receipt) => println!("stored on {} nodes", receipt.copies),
+    ///     Ok(receipt) => println!("stored on {} nodes", receipt.replicas),
     ///     Err(error) if error.is_definite() => println!("not delivered: {error}"),
     ///     Err(error) => println!("outcome unknown: {error}"),
     /// }

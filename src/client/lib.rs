@@ -14,7 +14,7 @@
 //! let alice = Client::connect("ws://127.0.0.1:7001", Options::for_user("alice")).await?;
 //! let bob = Recipient::user("bob");
 //! let receipt = alice.send(&bob, "good morning", SendOptions::default()).await?;
-//! println!("stored on {} nodes", receipt.copies);
+//! println!("stored on {} nodes", receipt.replicas);
 //!
 //! while let Some(event) = alice.next().await {
 //!     if let Event::Message(message) = event {

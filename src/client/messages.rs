@@ -544,7 +544,7 @@ impl Position {
 pub struct Receipt {
     /// The number of nodes that store the message. For a transient message this is 0, and the
     /// receipt means that it was passed to at least one session.
-    pub copies: u32,
+    pub replicas: u32,
     /// Whether the cluster had already accepted the message in an earlier attempt.
     pub duplicate: bool,
     /// The raw JSON of the receipt.
@@ -667,7 +667,7 @@ pub struct Redirect {
 pub struct Reply {
     pub id: String,
     pub status: String,
-    copies: u32,
+    replicas: u32,
     pub duplicate: bool,
     pub error: Option<Failure>,
     /// The result of a single-room join, or the end position of a history page.
@@ -715,7 +715,7 @@ impl Reply {
     /// Converts the reply into a receipt if its status is `accepted` or `sent`.
     pub fn receipt(self) -> Option<Receipt> {
         matches!(&*self.status, "accepted" | "sent").then_some(Receipt {
-            copies: self.copies,
+            replicas: self.replicas,
             duplicate: self.duplicate,
             json: self.json,
         })
@@ -837,7 +837,7 @@ mod tests {
         let at = r#"{"epoch":"e","offset":3}"#;
         let list = reply(&format!(
             r#"{{"type":"rooms","id":"l","unread":0,
-            "rooms":[{{"room":"r","rights":"r","unread":0,"read":{at},"top":{at},"last":{message}}}]}}"#
+            "rooms":[{{"room":"r","permissions":"r","unread":0,"read":{at},"top":{at},"last":{message}}}]}}"#
         ));
         let list: crate::Conversations = list.page().unwrap();
         assert_eq!(list.rooms[0].last.as_ref(), Some(first));
@@ -863,7 +863,7 @@ mod tests {
         use crate::{Alerts, Conversations, Members};
         let at = r#"{"epoch":"e","offset":3}"#;
         let list = reply(&format!(
-            r#"{{"type":"rooms","id":"l","unread":1,"rooms":[{{"room":"r","rights":"r","unread":2,"mentions":1,
+            r#"{{"type":"rooms","id":"l","unread":1,"rooms":[{{"room":"r","permissions":"r","unread":2,"mentions":1,
             "read":{at},"top":{at},"data":{{"n":1.50}},"prefs":{{"alerts":"mentions","data":{{"pin":1}}}}}}]}}"#
         ));
         let room = list.page::<Conversations>().unwrap().rooms.remove(0);
@@ -873,7 +873,7 @@ mod tests {
             (Alerts::Mentions, r#"{"pin":1}"#)
         );
         let list = reply(&format!(
-            r#"{{"type":"members","id":"l","count":1,"members":[{{"user":"a","rights":"r","read":{at},"data":{{"n":1}}}}]}}"#
+            r#"{{"type":"members","id":"l","count":1,"members":[{{"user":"a","permissions":"r","read":{at},"data":{{"n":1}}}}]}}"#
         ));
         assert_eq!(
             list.page::<Members>().unwrap().members[0].data,
@@ -892,9 +892,10 @@ mod tests {
 
     #[test]
     fn parses_successful_and_failed_receipts() {
-        let text = r#"{"type":"receipt","id":"m","status":"accepted","copies":2,"duplicate":true}"#;
+        let text =
+            r#"{"type":"receipt","id":"m","status":"accepted","replicas":2,"duplicate":true}"#;
         let receipt = Receipt {
-            copies: 2,
+            replicas: 2,
             duplicate: true,
             json: text.into(),
         };

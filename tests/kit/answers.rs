@@ -116,7 +116,7 @@ impl History {
 
     fn add_member(&mut self, room: usize, user: &str) -> Action {
         let options = json!({
-            "rights": self.rng.pick(&["rw", "r"]),
+            "permissions": self.rng.pick(&["rw", "r"]),
             "history": self.rng.chance(0.7),
             "data": {"name": self.id("name")},
         });

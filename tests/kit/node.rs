@@ -301,7 +301,7 @@ impl Node {
         let what = format!("{} has no quorum", self.id);
         wait_until(scaled(3 * TIMEOUT), &what, || {
             let ready = self.get_admin("/readyz");
-            ready.status == 503 && ready.text().contains("no majority")
+            ready.status == 503 && ready.text().contains("no quorum")
         });
     }
 

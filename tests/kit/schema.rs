@@ -36,7 +36,7 @@ fn forbid_other_fields(schema: &mut Value) {
 pub fn assert_matches_webhook_schema(body: &Value) {
     static POSTS: LazyLock<Validator> = LazyLock::new(|| {
         let root = serde_json::from_str(include_str!("../../docs/api/webhooks.json"));
-        let kinds = ["Events", "Question"]
+        let kinds = ["Events", "Callback"]
             .map(|name| json!({"$ref": format!("#/components/schemas/{name}")}));
         validator(&root.expect("valid JSON"), &json!({"anyOf": kinds}))
     });

@@ -69,13 +69,13 @@ impl Client {
         self.reply_to(id, RECEIPT_TIMEOUT)
     }
 
-    /// Sends a stored message, asserts that it is accepted, and returns the receipt's `copies`.
+    /// Sends a stored message, asserts that it is accepted, and returns the receipt's `replicas`.
     #[track_caller]
     pub fn store_accepted(&mut self, user: &str, id: &str, body: &str) -> u64 {
         let receipt = self.store(user, id, body);
         assert_eq!(outcome(&receipt), "accepted", "{receipt}");
-        let copies = receipt["copies"].as_u64();
-        copies.unwrap_or_else(|| panic!("no copies: {receipt}"))
+        let replicas = receipt["replicas"].as_u64();
+        replicas.unwrap_or_else(|| panic!("no replicas: {receipt}"))
     }
 
     /// Acknowledges everything up to the position of a `message` or `welcome`.

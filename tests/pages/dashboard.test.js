@@ -187,7 +187,7 @@ describe("the dashboard", { skip: withoutBrowser }, () => {
       await visit(`#user=${user}`);
       await page.shows("#tail-status", "listening");
       await assert.rejects(connectAs(test, user).send({ user: "nobody" }, 1, { qos: 0, id: "lost" }));
-      for (const part of ["#tail", "#details"]) await page.shows(`${part} tr`, /refused writer\S+ nobody .*offline.* id lost/);
+      for (const part of ["#tail", "#details"]) await page.shows(`${part} tr`, /rejected writer\S+ nobody .*offline.* id lost/);
       await page.click("nav a");
       await page.shows(legend("Rejections"), /^offline/);
       await page.shows(legend("Sessions"), ["all 1", "n1 0", "n2 1", "n3 0"]);

@@ -237,14 +237,14 @@ SYSTEMS = {
     "nats": System("NATS", "nats", start_nats, (NATS,)),
     "socketio": System("Socket.IO with Redis", "socketio", start_socketio, (SOCKETIO, NODE, REDIS)),
     "ringpost-stored": System(
-        f"Ringpost, {REPLICAS} copies",
+        f"Ringpost, {REPLICAS} replicas",
         "ringpost-stored",
         partial(start_ringpost, flags=[f"--replicas={REPLICAS}"]),
         (RINGPOST,),
         stores=True,
     ),
     "jetstream": System(
-        f"JetStream, {REPLICAS} copies", "jetstream", partial(start_nats, jetstream=True), (NATS,), stores=True
+        f"JetStream, {REPLICAS} replicas", "jetstream", partial(start_nats, jetstream=True), (NATS,), stores=True
     ),
     "ringpost-deployed": System(
         "Ringpost, deployed",

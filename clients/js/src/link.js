@@ -57,7 +57,7 @@ export class Link {
 
   /**
    * @param {string} url
-   * @param {"connect" | "refused"} [reason] why the client needs a token
+   * @param {"connect" | "rejected"} [reason] why the client needs a token
    */
   constructor(url, reason = "connect") {
     this.url = url;

@@ -77,7 +77,7 @@ import { byteLength, newId, roomOf, take, toJson, withoutType } from "./wire.js"
  * - `now`: the monotonic clock
  * - `date`: the wall clock, which keeps running while the device sleeps
  * @typedef {{
- *   locate: (link: Link, url: string, reason: "connect" | "refused") => void,
+ *   locate: (link: Link, url: string, reason: "connect" | "rejected") => void,
  *   open: (link: Link, url: string, isConfigured: boolean) => void,
  *   write: (link: Link, text: string) => void,
  *   close: (link: Link, immediately?: boolean) => void,
@@ -153,7 +153,7 @@ export function createMachine(settings, host) {
   /** The error for requests made after the client has closed. */
   let endError = new RingpostError("closed", "the client was closed");
   let connectionCount = 0;
-  let repeatsDropped = 0;
+  let duplicatesDropped = 0;
   let user = "";
   /** The token is about to expire, and the last attempt to renew it failed. */
   let needsToken = false;
@@ -411,7 +411,7 @@ export function createMachine(settings, host) {
       catchUp.arrived(name, position);
     }
     if (item) host.message(item);
-    else repeatsDropped += 1;
+    else duplicatesDropped += 1;
     return true;
   }
 
@@ -614,7 +614,7 @@ export function createMachine(settings, host) {
     stats: () => ({
       reconnects: Math.max(connectionCount - 1, 0),
       redirects: connections.redirects(),
-      repeatsDropped,
+      duplicatesDropped,
     }),
 
     /** Returns when `tick` must next be called. */

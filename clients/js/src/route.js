@@ -42,9 +42,9 @@ export function createRoute({ nodes, token, backoffMinMs, backoffFirstMs, backof
 
     /**
      * Returns the reason to pass to the token function.
-     * @returns {"connect" | "refused"}
+     * @returns {"connect" | "rejected"}
      */
-    tokenReason: () => (rejectedTokens ? "refused" : "connect"),
+    tokenReason: () => (rejectedTokens ? "rejected" : "connect"),
 
     /**
      * Records a node's retry-after delay.

@@ -330,7 +330,7 @@ describe("relay", { skip: withoutCluster }, () => {
   test("never calls the model for a user who may not write", async (t) => {
     const chat = await chatOn(await strictCluster(t));
     await chat.ask(submit(prompt("u1")), modelOf([START, CALL, ASK, FINISH]));
-    await chat.admin.addMember(chat.room, "alice", { rights: "r" });
+    await chat.admin.addMember(chat.room, "alice", { permissions: "r" });
     // Not even a careless operator's membership lets a user write as the assistant.
     await chat.admin.addMember(chat.room, "assistant", {});
     const model = modelOf(HELLO);

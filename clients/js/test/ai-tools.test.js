@@ -299,7 +299,7 @@ describe("an assistant's tools", { skip: withoutCluster }, () => {
 
   test("rejects read-only members, other roles, and malformed requests without storing anything", async (t) => {
     const app = await assistant(t, cluster);
-    await app.backend.addMember(app.room, "sam", { rights: "r" });
+    await app.backend.addMember(app.room, "sam", { permissions: "r" });
     await app.backend.addMember(app.room, "assistant");
     const cases = [
       ...["sam", "assistant"].map((user) => [403, user, request(app, question("Hi"))]),

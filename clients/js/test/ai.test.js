@@ -145,7 +145,7 @@ describe("an assistant", { skip: withoutCluster }, () => {
 
   test("a read-only member cannot stop a response and keeps receiving it", async (t) => {
     const app = await assistant(t, cluster);
-    await app.backend.addMember(app.room, "sam", { rights: "r" });
+    await app.backend.addMember(app.room, "sam", { permissions: "r" });
     const [alice, sam] = [await app.open(), await app.open({ user: "sam" })];
     const call = (await alice.ask("Hi")).say("a");
     await sam.shows("streaming", "Hi", "a");

@@ -43,7 +43,7 @@ describe("the backend client", { skip: withoutCluster }, () => {
     const { paths } = JSON.parse(readFileSync(new URL("../../../docs/api/openapi.json", import.meta.url)));
     const bodies = {
       send: message("room", 1),
-      addMember: { rights: "r" },
+      addMember: { permissions: "r" },
       updateMembers: { add: ["ann"] },
       patchPrefs: { alerts: "none" },
       patchRoomData: { title: "T" },

@@ -6,7 +6,7 @@ import { cpSync, readFileSync } from "node:fs";
 import { it } from "node:test";
 import esbuild from "esbuild";
 
-import { signToken, verifyEvents, verifyQuestion } from "ringpost/backend";
+import { signToken, verifyEvents, verifyCallback } from "ringpost/backend";
 import { adminUrl, backendOf, bodiesIn, folderWith, serve } from "./support/backend.js";
 import { listen } from "./support/clients.js";
 import { Cluster } from "./support/cluster.js";
@@ -31,7 +31,7 @@ it("a node accepts signed tokens, and its webhooks and callbacks pass verificati
   };
   const received = [];
   const receiver = await serve(test, async (request, response) => {
-    if (request.url === "/ask") response.write(JSON.stringify({ result: await verifyQuestion(request, files.hook) }));
+    if (request.url === "/ask") response.write(JSON.stringify({ result: await verifyCallback(request, files.hook) }));
     else received.push(...(await verifyEvents(request, [other, files.hook])));
     response.end();
   });
@@ -79,7 +79,7 @@ it("forged, expired, unbounded, truncated and wrong-kind requests are rejected",
     await assert.rejects(verifyEvents({ ...good, ...bad }, secret), { code: "unauthorized" });
   }
   await assert.rejects(verifyEvents(good, other), { code: "unauthorized" });
-  await assert.rejects(verifyQuestion(good, secret), { code: "unauthorized" });
+  await assert.rejects(verifyCallback(good, secret), { code: "unauthorized" });
 });
 
 it("a missing secret and an already parsed body are distinguished from a forgery", async () => {

@@ -109,7 +109,7 @@ describe("in a cluster", { skip: withoutCluster }, () => {
     const to = await connected({ user: bob });
     const from = await connected({ user: alice, url: cluster.nodes[2].url });
     const receipts = await Promise.all(numbers(300).map((number) => from.send({ user: bob }, { number })));
-    for (const { status, copies } of receipts) assert.deepEqual([status, copies], ["accepted", 2]);
+    for (const { status, replicas } of receipts) assert.deepEqual([status, replicas], ["accepted", 2]);
     await until("all arrive", () => to.recorded.messages.length >= 300);
     assert.deepEqual(bodies(to), numbers(300).map((number) => ({ number })));
     assert.equal(to.recorded.messages[0].from, alice);

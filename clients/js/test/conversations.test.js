@@ -387,13 +387,13 @@ describe("a member", () => {
 
   it("keeps its position when its permissions change, even if a multi-page list missed the room", () => {
     const { script, link } = member();
-    const rights = added("a", 4);
-    script.receive(link, rights);
+    const permissions = added("a", 4);
+    script.receive(link, permissions);
     assert.deepEqual(script.at(0).written(), []);
     const [next, [{ id }]] = reconnect(script, link);
     script.receive(next, { type: "rooms", id, rooms: [], next: "b" });
     script.receive(next, { type: "rooms", id: script.at(script.now).written()[0].id, rooms: [] });
-    script.receive(next, rights);
+    script.receive(next, permissions);
     assert.deepEqual(script.at(script.now).written().map(({ since }) => since), [at(5)]);
   });
 

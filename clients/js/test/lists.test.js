@@ -318,12 +318,12 @@ describe("a chat on two nodes", { skip: withoutCluster }, () => {
 
   it("shows a rejected message as failed and resends it on retry", async (test) => {
     const { ann, ben, admin } = await pair(test, "refusals");
-    await admin("PUT", `members/${ann.user}`, { rights: "r" });
-    await becomes(() => ann.now().conversation.rights, "r");
+    await admin("PUT", `members/${ann.user}`, { permissions: "r" });
+    await becomes(() => ann.now().conversation.permissions, "r");
     const [long, short] = [ann.chat.send("x".repeat(70_000)), ann.chat.send("short")];
     await becomes(() => ann.now().messages.map(({ error }) => error?.code), ["too_large", "not_allowed"]);
-    await admin("PUT", `members/${ann.user}`, { rights: "rw" });
-    await becomes(() => ann.now().conversation.rights, "rw");
+    await admin("PUT", `members/${ann.user}`, { permissions: "rw" });
+    await becomes(() => ann.now().conversation.permissions, "rw");
     ann.chat.discard(long);
     ann.chat.retry(short);
     await becomes(() => [ann.bodies(), ben.bodies()], [["short"], ["short"]]);

@@ -11,7 +11,7 @@ import { VERIFY_MS } from "../src/live/view.js";
 const DAY_MS = 24 * 3600 * 1000;
 const at = (offset) => ({ epoch: "e", offset });
 const message = (offset, more) => ({ type: "message", stream: "room:a", ...at(offset), from: "bob", id: `m${offset}`, body: offset, ts: offset, ...more });
-const row = (more) => ({ room: "a", rights: "rw", unread: 0, mentions: 0, read: at(1), data: {}, prefs: { alerts: "all", data: {} }, ...more });
+const row = (more) => ({ room: "a", permissions: "rw", unread: 0, mentions: 0, read: at(1), data: {}, prefs: { alerts: "all", data: {} }, ...more });
 const page = (top, messages, more) => ({ top: at(top), messages, more: false, ...more });
 
 /**

@@ -180,8 +180,8 @@ describe("redirects", () => {
     script.message(old, 2);
     script.message(old, undefined, { id: "q0" });
     assert.deepEqual(script.actions("message").map(([, { message }]) => message.id), ["q0"]);
-    script.receive(old, { type: "receipt", id: "kept", status: "accepted", copies: 2 });
-    assert.equal((await kept).reply.copies, 2);
+    script.receive(old, { type: "receipt", id: "kept", status: "accepted", replicas: 2 });
+    assert.equal((await kept).reply.replicas, 2);
     assert.deepEqual(script.at(350 + 500).actions("close"), []);
     script.at(25_350).receive(link, { type: "pong" });
     assert.deepEqual(script.at(350 + 35_000).actions("close"), [["close", old]]);
@@ -326,7 +326,7 @@ describe("messages", () => {
       ["bob", "m1"],
       ["carol", "m1"],
     ]);
-    assert.equal(script.machine.stats().repeatsDropped, 1);
+    assert.equal(script.machine.stats().duplicatesDropped, 1);
     script.closed(link, 1006);
     script.at(script.machine.deadline());
     assert.match(script.located().url, /epoch=e&offset=3$/);

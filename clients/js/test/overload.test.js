@@ -11,7 +11,7 @@ const send = (script, id, options) =>
   outcomeOf(script.machine.request({ type: "send", to: { user: "bob" }, body: id }, { id, ...options }));
 const OVERLOAD = { code: "rate_limited", message: "overloaded", retry: true, retry_after_ms: 200 };
 const rejected = (id, error = OVERLOAD) => ({ type: "receipt", id, status: "failed", error });
-const accepted = (id) => ({ type: "receipt", id, status: "accepted", copies: 2 });
+const accepted = (id) => ({ type: "receipt", id, status: "accepted", replicas: 2 });
 const idsOf = (script) => script.written().map(({ id }) => id);
 
 /**

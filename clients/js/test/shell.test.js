@@ -158,7 +158,7 @@ describe("tokens", () => {
     }
   });
 
-  it("are requested with the reason `refused`, even without /locate", async () => {
+  it("are requested with the reason `rejected`, even without /locate", async () => {
     const reasons = [];
     const { client, socket, locate } = await openClient({ token: ({ reason }) => `t${reasons.push(reason)}` }, { status: 404 });
     const first = await socket();
@@ -167,7 +167,7 @@ describe("tokens", () => {
     (await socket(2)).end(1006);
     (await socket(3)).end(4501, "expired");
     await within("the client closes", assert.rejects(client.ready, { code: "unauthorized" }));
-    assert.deepEqual(reasons, ["connect", "refused", "refused"]);
+    assert.deepEqual(reasons, ["connect", "rejected", "rejected"]);
   });
 
   it("close the client when rejected, even if it does not follow redirects", async () => {
@@ -214,7 +214,7 @@ describe("tokens", () => {
     const reasons = [];
     const { client } = await openClient({ token: ({ reason }) => `t${reasons.push(reason)}` }, UNAUTHORIZED);
     await within("the client closes", assert.rejects(client.ready, { code: "unauthorized" }));
-    assert.deepEqual(reasons, ["connect", "refused"]);
+    assert.deepEqual(reasons, ["connect", "rejected"]);
   });
 
   it("that expire while connected cause a reconnect if they come from a function", async () => {

@@ -123,7 +123,7 @@ describe("with tokens", { skip: withoutCluster }, () => {
     await until("the client reconnects", () => client.stats.reconnects === 1);
     const attempts = reasons.filter((reason) => reason === "expiring").length;
     assert.ok(attempts > 1, "the client retries while the old token is valid");
-    assert.deepEqual(reasons, ["connect", ...Array(attempts).fill("expiring"), "refused"]);
+    assert.deepEqual(reasons, ["connect", ...Array(attempts).fill("expiring"), "rejected"]);
     // The node reports the reason before it closes the connection.
     assert.deepEqual(client.recorded.errors.map(({ code }) => code), [...Array(attempts).fill("no_token"), "not_allowed"]);
     const [, { error }, { recovered }] = client.recorded.states;

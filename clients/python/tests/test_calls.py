@@ -25,7 +25,7 @@ def test_every_api_operation_has_a_method() -> None:
 
 def test_creates_reads_and_erases_a_room(backend: Backend, room: str) -> None:
     user = f"ann-{room}"
-    backend.add_member(room, user, rights="r", data={"name": "Ann"})
+    backend.add_member(room, user, permissions="r", data={"name": "Ann"})
     assert backend.update_members(room, add=["bob", "cy"])["count"] == 3
     assert not backend.remove_member(room, "cy")["member"]
     assert [member["data"] for member in backend.get_members(room, limit=1)["members"]] == [{"name": "Ann"}]
@@ -34,7 +34,7 @@ def test_creates_reads_and_erases_a_room(backend: Backend, room: str) -> None:
     assert backend.get_room_data(room)["data"] == {"title": "Küche"}
     assert backend.patch_prefs(room, user, alerts="none")["alerts"] == "none"
     assert backend.send({"from": "bob", "to": {"room": room}, "body": None})["status"] == "accepted"
-    assert [(entry["rights"], entry["unread"]) for entry in backend.get_user_rooms(user)["rooms"]] == [("r", 1)]
+    assert [(entry["permissions"], entry["unread"]) for entry in backend.get_user_rooms(user)["rooms"]] == [("r", 1)]
     assert backend.get_room(room, details=True)["stored"] == 1
     assert backend.list_rooms(prefix=room)["total"] == 1
     assert backend.clear_room(room)["removed"] == 1

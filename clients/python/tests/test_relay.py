@@ -288,7 +288,7 @@ async def test_an_outage_rejects_a_request_unless_the_app_opts_in(chat: Chat, de
 
 @asynchronous
 async def test_a_lost_owner_or_quorum_is_an_outage(tmp_path: Path) -> None:
-    flags = ("--partitions=256", "--replicas=1", "--min-copies=1")
+    flags = ("--partitions=256", "--replicas=1", "--min-replicas=1")
     with cluster(tmp_path, 3, *flags) as nodes, Backend(nodes[0].admin, api_key=SECRET) as observer:
 
         def chat_on(owner: str) -> Chat:
@@ -302,7 +302,7 @@ async def test_a_lost_owner_or_quorum_is_an_outage(tmp_path: Path) -> None:
         assert await lost.ask(*ANSWER, run_if_unavailable=True) == ANSWER
         assert await kept.rejection(user="eve", run_if_unavailable=True) == 403
         nodes[1].process.kill()
-        until(lambda: not observer.cluster()["majority"])
+        until(lambda: not observer.cluster()["quorum"])
         assert await kept.ask(*ANSWER, run_if_unavailable=True) == ANSWER
         assert lost.errors and kept.errors
 
@@ -312,7 +312,7 @@ async def test_a_lost_owner_or_quorum_is_an_outage(tmp_path: Path) -> None:
 async def test_a_busy_room_is_not_an_outage(chat: Chat, unavailable: int, room_status: int | None) -> None:
     def respond(request: httpx.Request) -> httpx.Response | None:
         if request.url.path == "/v1/cluster":
-            return httpx.Response(200, json={"majority": True, "partitions": {"unavailable": unavailable}})
+            return httpx.Response(200, json={"quorum": True, "partitions": {"unavailable": unavailable}})
         status = room_status if request.method == "GET" else 503
         error = {"code": "unreachable" if status == 503 else "not_found", "message": "", "retry": status == 503}
         return httpx.Response(status, json={"error": error}) if status else None

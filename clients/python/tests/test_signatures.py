@@ -10,7 +10,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
 from support import BINARY, ENVIRONMENT, SECRET, TIMEOUT_S, cluster, fails, server, signed, until
 
-from ringpost import sign_token, verify_events, verify_question
+from ringpost import sign_token, verify_callback, verify_events
 from ringpost.webhook_types import Event
 
 OTHER_SECRET = "A" * 44
@@ -41,7 +41,7 @@ def test_verifies_callbacks_and_events_with_any_listed_secret(tmp_path: Path) ->
         if request.url.path == "/events":
             events.extend(verify_events(request.content, request.headers, [OTHER_SECRET, f"whsec_{SECRET}\n"]))
             return httpx.Response(204)
-        callback = verify_question(request.content, request.headers, SECRET)
+        callback = verify_callback(request.content, request.headers, SECRET)
         assert callback["action"] == "check"
         return httpx.Response(200, json={"allow": True, "body": callback["body"].upper()})
 
@@ -68,7 +68,7 @@ def test_rejects_forged_expired_or_misdirected_requests() -> None:
     with fails("unauthorized"):
         verify_events(body + " ", signed(body), SECRET)
     with fails("unauthorized"):
-        verify_question(body, signed(body), SECRET)
+        verify_callback(body, signed(body), SECRET)
     for secret in ("", "whsec_", "!!!!"):
         with pytest.raises(ValueError, match="secret"):
             verify_events(body, signed(body), secret)

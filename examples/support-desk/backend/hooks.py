@@ -6,7 +6,7 @@ The signature is the only proof that a request came from a node, so every handle
 from collections import OrderedDict
 
 from aiohttp import web
-from ringpost import AsyncBackend, RingpostError, verify_events, verify_question
+from ringpost import AsyncBackend, RingpostError, verify_events, verify_callback
 
 from . import moderation, push
 from .assistant import Assistant
@@ -23,7 +23,7 @@ class Hooks:
         self._handled: OrderedDict[str, None] = OrderedDict()
 
     async def access(self, request: web.Request):
-        callback = await self._verify(request, verify_question)
+        callback = await self._verify(request, verify_callback)
         if callback["action"] == "check":
             return web.json_response(moderation.check(callback["body"], callback["claims"]["role"]))
         if callback["action"] == "call":

@@ -48,7 +48,7 @@ class Tickets:
         """Makes every member read-only, so that the nodes reject further messages."""
         agent, room = self._require_role(request, "agent"), request.match_info["room"]
         members = await self._members_if_writable(room, writer=agent)
-        await self._ringpost.update_members(room, add=members, rights="r")
+        await self._ringpost.update_members(room, add=members, permissions="r")
         await self._post_notice(room, "closed", f"{agent} closed the ticket.")
         return web.json_response({})
 
@@ -67,7 +67,7 @@ class Tickets:
 
         The API key bypasses access control, so the backend has to make this check itself.
         """
-        members = {member["user"]: member["rights"] for member in (await self._ringpost.get_members(room))["members"]}
+        members = {member["user"]: member["permissions"] for member in (await self._ringpost.get_members(room))["members"]}
         if members.get(writer) != "rw":
             raise web.HTTPForbidden(text="This ticket is closed or is not yours.")
         return list(members)

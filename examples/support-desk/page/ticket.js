@@ -22,13 +22,13 @@ export function showTicket(client, chat, room, me) {
 
   function render() {
     const { conversation, messages, members, hasOlder } = chat.snapshot();
-    const isOpen = conversation?.rights === "rw";
+    const isOpen = conversation?.permissions === "rw";
     const isAlone = members.length === 1;
     const others = members.map(({ user }) => user).filter((user) => user !== me.user);
     setText($("#title"), conversation?.data.title ?? "");
-    setText($("#members"), conversation?.rights === "r" ? "Closed" : `With ${isAlone ? "the assistant" : others.join(", ")}`);
+    setText($("#members"), conversation?.permissions === "r" ? "Closed" : `With ${isAlone ? "the assistant" : others.join(", ")}`);
     field.placeholder = isAlone ? "Try: Where is my parcel?" : "Write a reply, or ask @assistant";
-    $("#composer").hidden = conversation?.rights === "r";
+    $("#composer").hidden = conversation?.permissions === "r";
     $("#escalate").hidden = !(isOpen && isAlone);
     $("#close").hidden = !(isOpen && me.role === "agent");
     $("#older").hidden = !hasOlder;

@@ -39,10 +39,10 @@ readings! {
         /// Total number of peer connections rejected because of a cluster name mismatch, an unknown
         /// protocol version, a certificate that does not cover the node ID, a disallowed address, the
         /// connection limit, or a protocol other than HTTP/2.
-        counter peers_refused: Counter,
+        counter peers_rejected: Counter,
         /// Total number of gossiped member records rejected because of an invalid address, weight or
         /// generation.
-        counter records_refused: Counter,
+        counter records_rejected: Counter,
         /// Total number of failed TLS handshakes on the client port.
         counter tls_errors: Counter,
         /// Number of key, secret and certificate files that have changed and are now invalid.

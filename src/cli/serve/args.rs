@@ -320,7 +320,7 @@ pub struct TailArgs {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  ringpost config --json | jq .settings.min_copies
+  ringpost config --json | jq .settings.min_replicas
 
 Exit codes: 0 on success, 1 if the request failed.")]
 pub struct ConfigArgs {
@@ -445,7 +445,7 @@ pub struct ExportArgs {
 /// Send a message and print its receipt.
 ///
 /// Connects over WebSocket as the sender, following any redirects. The status `accepted` means that
-/// the message is stored on the number of nodes shown in `copies`, where it waits until the
+/// the message is stored on the number of nodes shown in `replicas`, where it waits until the
 /// recipient acknowledges it. With --qos 0 the message is not stored, and `sent` means that it was
 /// passed to at least one of the recipient's sessions.
 ///

@@ -126,7 +126,7 @@ async fn remove(args: &RemoveArgs, members: &[NodeId], cluster: &Value) -> Resul
             last: report,
         });
     }
-    if args.force && cluster["majority"] == false && !args.query.json {
+    if args.force && cluster["quorum"] == false && !args.query.json {
         print(
             "no quorum: if the partition map is stale, all clients will receive recovered:false once",
         );
@@ -225,12 +225,12 @@ fn print_report(args: &RemoveArgs, member: &str, report: &NodeRemoval, json: &st
     if args.query.json {
         return print(json);
     }
-    let copies = report.copies;
-    let only = report.only_copies;
+    let replicas = report.replicas;
+    let only = report.only_replicas;
     let shared = report.shared_with_absent;
     print(&match report.state {
-        State::Live => format!("{member} is live and holds replicas of {copies} partitions"),
-        State::Leaving => format!("{member} is leaving: {copies} partitions remaining"),
+        State::Live => format!("{member} is live and holds replicas of {replicas} partitions"),
+        State::Leaving => format!("{member} is leaving: {replicas} partitions remaining"),
         State::Absent if only > 0 => format!(
             "{member} is absent and holds the only in-sync replicas of {only} partitions: \
              removing it may lose their messages and members"

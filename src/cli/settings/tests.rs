@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 use proptest::test_runner::FileFailurePersistence::SourceParallel;
-use ringpost::config::{InboxConfig, Shares};
+use ringpost::config::{InboxConfig, Quotas};
 use ringpost::{Config, Node};
 use ringpost_base::config::parse_duration;
 
@@ -96,13 +96,13 @@ fn flags_override_the_file_and_the_file_overrides_defaults() {
 fn inbox_settings_come_from_flags_and_the_file() {
     let (config, settings) = load(
         &format!("{MINIMAL_FLAGS} --replicas 3 --inbox-age 30d --max-inbox-messages 7"),
-        "replicas = 2\nmin_copies = 2\nmax_inbox_bytes = 70000\ndedupe_window = '30m'\n\
+        "replicas = 2\nmin_replicas = 2\nmax_inbox_bytes = 70000\ndedupe_window = '30m'\n\
          max_dedupe_ids = 9\nmax_node_inbox_bytes = 80000\nmax_pending_sends = 5\n\
-         max_user_inbox_share = 2",
+         max_user_inbox_quota = 2",
     )
     .unwrap();
     assert_eq!(config.replicas, 3);
-    assert_eq!(config.min_copies, ringpost::config::MinCopies::Fixed(2));
+    assert_eq!(config.min_replicas, ringpost::config::MinReplicas::Fixed(2));
     let inbox = InboxConfig {
         messages_max: 7,
         bytes_max: 70_000,
@@ -110,7 +110,7 @@ fn inbox_settings_come_from_flags_and_the_file() {
         dedupe_window: Duration::from_secs(30 * 60),
         dedupe_ids_max: 9,
         node_bytes_max: 80_000,
-        shares: Shares {
+        quotas: Quotas {
             node_percent: 10,
             inbox_percent: 2,
         },
@@ -195,8 +195,8 @@ fn an_error_is_one_line_with_the_key_the_value_and_a_hint() {
         ),
         (
             MINIMAL_FLAGS,
-            "replicas = 3\nmin_copies = 4",
-            "--min-copies = 4 (|ringpost-settings-|--replicas, 3",
+            "replicas = 3\nmin_replicas = 4",
+            "--min-replicas = 4 (|ringpost-settings-|--replicas, 3",
         ),
         (MINIMAL_FLAGS, "replicas = 300", "--replicas = 300|2^8"),
         (

@@ -235,7 +235,7 @@ impl GossipDriver {
         }
     }
 
-    /// Shares the slowdown with the rest of the node, and logs when it becomes large and when it
+    /// Quotas the slowdown with the rest of the node, and logs when it becomes large and when it
     /// ends.
     fn publish_slowdown(&mut self) {
         self.membership

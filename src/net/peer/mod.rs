@@ -258,7 +258,7 @@ impl PeerGate {
 
     /// Counts a peer that was rejected or deliberately not dialed, and logs a throttled warning.
     pub fn reject(&self, peer: impl Display, reason: impl Display) {
-        self.metrics().peers_refused.inc();
+        self.metrics().peers_rejected.inc();
         if locked(&self.rejection_log).allow().is_some() {
             tracing::warn!(%peer, %reason, "rejected a peer");
         }
@@ -277,7 +277,7 @@ impl PeerGate {
 
     /// Counts invalid member records, and logs a throttled warning.
     fn count_invalid_records(&self, count: u64, node: impl Display, reason: impl Display) {
-        self.metrics().records_refused.inc_by(count);
+        self.metrics().records_rejected.inc_by(count);
         if locked(&self.invalid_record_log).allow().is_some() {
             tracing::warn!(%node, %reason, "ignored invalid information about a member");
         }

@@ -91,7 +91,7 @@ pub enum BackupError {
     NoArchive,
     /// A retry succeeds once the nodes return with their data.
     #[error(
-        "nodes that may have the only copies of some messages are absent or have lost their data: \
+        "nodes that may have the only replicas of some messages are absent or have lost their data: \
          bring them back, or restore into new nodes"
     )]
     NodesMissing,
@@ -671,7 +671,7 @@ impl BackupService {
         match self.readiness.not_ready() {
             None
             | Some(
-                NotReady::NoMajority
+                NotReady::NoQuorum
                 | NotReady::TooFewReplicas
                 | NotReady::TooFewMembers
                 | NotReady::MissingSeeds

@@ -63,9 +63,10 @@ fn read_node(router: &Router, readiness: &Readiness) -> NodeReadings {
     let members =
         |predicate: fn(&&Member) -> bool| topology.view.members.iter().filter(predicate).count();
     let depths = topology.links().map(|link| link.depth());
-    let (link_waiting, link_unanswered) = depths.fold((0, 0), |sum, (waiting, unanswered)| {
-        (sum.0 + waiting, sum.1 + unanswered)
-    });
+    let (link_waiting, link_awaiting_response) = depths
+        .fold((0, 0), |sum, (waiting, unanswered)| {
+            (sum.0 + waiting, sum.1 + unanswered)
+        });
     let blockers = &topology.map_state.blockers;
     let losses = &topology.map_state.map.losses;
     let hour_ago_ms = router.unix_ms().saturating_sub(3_600_000);
@@ -81,12 +82,12 @@ fn read_node(router: &Router, readiness: &Readiness) -> NodeReadings {
         member_listeners: router.stats().member_listener_count(),
         streams_held: streams.held,
         streams_owned: streams.owned,
-        removal_marks: streams.tombstones,
+        tombstones: streams.tombstones,
         conversations_active: streams.active_conversations,
         conversations_passive: streams.passive_conversations,
         inbox_bytes: router.stats().memory().total(),
         inbox_limit_bytes: router.config.streams.node_bytes_max,
-        promised_bytes: router.stats().memory().pinned,
+        pinned_bytes: router.stats().memory().pinned,
         feed_bytes: router.stats().feed_bytes(),
         feed_lag_seconds: router.feed_lag(Consumer::Webhook).unwrap_or_default(),
         archive_lag_seconds: router.feed_lag(Consumer::Archive).unwrap_or_default(),
@@ -98,12 +99,12 @@ fn read_node(router: &Router, readiness: &Readiness) -> NodeReadings {
         members_alive: members(|member| member.state == MemberState::Alive),
         members_suspect: members(|member| member.state == MemberState::Suspect),
         members_draining: members(|member| member.draining && member.state != MemberState::Down),
-        members_unsteady: members(|member| {
+        members_slow_or_flapping: members(|member| {
             member.unstable.is_some() && member.state != MemberState::Down
         }),
         members_absent: topology.placement.absent,
-        min_copies: router.cluster.min_copies(),
-        has_majority: router.cluster.has_majority(),
+        min_replicas: router.cluster.min_replicas(),
+        has_quorum: router.cluster.has_quorum(),
         cluster_conflicts,
         awaits_bootstrap: blockers.awaits_bootstrap(),
         missing_directories: topology.missing_directories().len(),
@@ -120,6 +121,6 @@ fn read_node(router: &Router, readiness: &Readiness) -> NodeReadings {
         links_connected: topology.links().filter(|link| link.is_connected()).count(),
         links_relayed: topology.links().filter(|link| link.is_relayed()).count(),
         link_waiting,
-        link_unanswered,
+        link_awaiting_response,
     }
 }

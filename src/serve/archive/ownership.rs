@@ -40,7 +40,7 @@ impl Claim {
     /// Returns the claim of this node's cluster, or `None` while the node has no quorum.
     fn of(router: &Router) -> Option<Self> {
         let map = &router.topology().map_state.map;
-        router.cluster.has_majority().then(|| Self {
+        router.cluster.has_quorum().then(|| Self {
             id: map.cluster,
             name: router.config.node.cluster.clone(),
             partitions: router.config.node.partitions,

@@ -1,4 +1,4 @@
-//! Shares the sessions that read the archive among users, so that one user with many requests holds up only its own.
+//! Quotas the sessions that read the archive among users, so that one user with many requests holds up only its own.
 
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;

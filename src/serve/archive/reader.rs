@@ -305,9 +305,9 @@ impl<'a> Reader<'a> {
         let counters = self.shared.router().counters();
         match &result {
             // A user who sends too many requests must not be able to raise the database's alert.
-            Err(ReadError::TooMany | ReadError::UserBacklog) => counters.archive_over_share.inc(),
+            Err(ReadError::TooMany | ReadError::UserBacklog) => counters.archive_over_quota.inc(),
             Err(ReadError::Database(error)) => {
-                counters.archive_unanswered.inc();
+                counters.archive_reads_failed.inc();
                 self.shared.report(error);
             }
             Ok(_) | Err(ReadError::NotServed(_)) => {}

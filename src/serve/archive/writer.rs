@@ -409,7 +409,7 @@ impl Writer<'_> {
                 .is_none_or(|before| sequence < before)
         });
         if is_replaced || is_rolled_back {
-            router.counters().archive_setbacks.inc();
+            router.counters().archive_rollbacks.inc();
             tracing::warn!(node = %router.me(),
                 "the database was rolled back or its table of messages was replaced; rewriting recently archived events");
             let events = if is_replaced {

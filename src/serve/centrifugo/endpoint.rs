@@ -169,7 +169,7 @@ async fn open_stream(
             Ok(response)
         }
         Err(final_bytes) => {
-            server.router.counters().handshakes_refused.inc();
+            server.router.counters().handshakes_rejected.inc();
             Ok(response(
                 200,
                 &[("content-type", media_type), ("connection", "close")],

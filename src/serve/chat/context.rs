@@ -6,7 +6,7 @@ use std::time::Duration;
 use ringpost_base::config::millis;
 use ringpost_cluster::ring::PartitionId;
 use ringpost_cluster::ring::view::Member;
-use ringpost_common::config::Shares;
+use ringpost_common::config::Quotas;
 use ringpost_common::id::StreamKey;
 use ringpost_common::metrics::counters::Counters;
 use ringpost_replication::Millis;
@@ -41,7 +41,7 @@ pub struct PartitionConfig {
     /// Maximum size that a body can reach through appends, in bytes of UTF-8.
     pub open_bytes_max: usize,
     /// Each user's quota, as a share of these limits.
-    pub shares: Shares,
+    pub quotas: Quotas,
     pub feed: FeedConfig,
     /// `--passivate-after`. It has no effect without an archive.
     pub passivate_after_ms: Millis,

@@ -294,7 +294,7 @@ impl<T> Store<T> {
             self.backup_waits_until = ctx.now_ms() + ARCHIVE_WAIT_MS;
             return backup::archived::await_backlog(self.view(ctx, partition)?, cursor, through);
         }
-        let served = machine.served().filter(|_| ctx.has_majority);
+        let served = machine.served().filter(|_| ctx.has_quorum);
         let (replica, committed) = served.ok_or_else(|| ctx.rejection(partition))?;
         let mut part = self.listings.read(ctx, replica, committed, cursor)?;
         if cursor.content == Content::All {
@@ -402,7 +402,7 @@ impl<T> Store<T> {
     ) {
         let count = reads.len();
         let execute = |tx: &mut Transaction<'_>, _: &mut Schedule, _: &mut Shared| {
-            ctx.check_min_copies(tx.view().status.accepting?)?;
+            ctx.check_min_replicas(tx.view().status.accepting?)?;
             tx.require_active(room)?;
             let before = tx.replica().end();
             let results = read_positions::mark_all(tx, room, reads);
@@ -452,7 +452,7 @@ impl<T> Store<T> {
         waiter: impl FnOnce(Result<R, Outcome>) -> T,
     ) {
         let execute = |tx: &mut Transaction<'_>, _: &mut Schedule, _: &mut Shared| {
-            ctx.check_min_copies(tx.view().status.accepting?)?;
+            ctx.check_min_replicas(tx.view().status.accepting?)?;
             let before = tx.replica().end();
             let reply = execute(tx)?;
             let removal = tx

@@ -206,11 +206,11 @@ pub enum Outcome {
     /// The recipient's inbox has reached its limit of unread messages.
     InboxFull,
     /// The sender has used up its quota in the recipient's inbox.
-    OverInboxShare,
+    OverInboxQuota,
     /// The owner has no memory left for stored messages.
     NodeFull,
     /// The sender has used up its quota of the owner's memory.
-    OverNodeShare,
+    OverNodeQuota,
     /// The room has received too many messages within the deduplication window.
     RateLimited,
     /// The user already has the maximum number of sessions.

@@ -523,7 +523,7 @@ impl Driver {
         };
         // The first write may be in flight. Stop accepting writes before checking for data again.
         self.stop_storing().await;
-        while router.cluster.has_majority() {
+        while router.cluster.has_quorum() {
             tokio::time::sleep(TICK).await;
         }
         tokio::time::sleep(TICK).await;

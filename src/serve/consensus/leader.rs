@@ -303,7 +303,7 @@ impl LeaderTerm<'_> {
                 .map_or(self.since, |client| client.at.max(self.since));
             voter == me || last_call.elapsed() < UNREACHABLE_AFTER
         };
-        let successor = if electorate.has_majority(has_called) {
+        let successor = if electorate.has_quorum(has_called) {
             let is_stopping = !matches!(
                 *self.context.departure.borrow(),
                 Departure::Staying | Departure::Draining

@@ -266,9 +266,9 @@ impl MapHandle {
         let mut map_states = self.map_states();
         let deadline = Instant::from_std(deadline).min(Instant::now() + LEAVE_MAX);
         let is_futile = |map_state: &MapState| {
-            let has_majority =
+            let has_quorum =
                 map_state.coordinator.is_some() || self.0.now() < map_state.lease_until;
-            !has_majority || !map_state.map.continues_without(me)
+            !has_quorum || !map_state.map.continues_without(me)
         };
         if is_futile(&map_states.borrow()) {
             return;

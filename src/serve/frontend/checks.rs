@@ -150,7 +150,7 @@ impl Admitted {
 
     /// Counts and logs a rejected handshake.
     pub fn count_rejection(&self, rejection: &HandshakeError) {
-        self.server.router.counters().handshakes_refused.inc();
+        self.server.router.counters().handshakes_rejected.inc();
         tracing::debug!(status = rejection.status, reason = %rejection.message, "rejected a handshake");
     }
 

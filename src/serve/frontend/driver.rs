@@ -417,7 +417,7 @@ impl<T: Transport> ConnectionDriver<'_, T> {
     fn on_deadline(&mut self, now: Instant) -> io::Result<()> {
         match self.io.stage {
             Stage::Waiting { .. } => {
-                self.io.server.router.counters().handshakes_refused.inc();
+                self.io.server.router.counters().handshakes_rejected.inc();
                 let code = ErrorCode::Unreachable;
                 let message = "the user's node cannot be reached";
                 self.io.session.reject(code, message, CloseCode::TryLater);

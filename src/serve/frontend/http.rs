@@ -130,7 +130,7 @@ async fn serve_requests<S: Stream>(
     let ended = ended.inspect_err(|error| {
         // An idle keep-alive connection also times out, but that is not a rejected handshake.
         if error.is_parse() || error.is_timeout() && !has_request.load(Ordering::Relaxed) {
-            client.server.router.counters().handshakes_refused.inc();
+            client.server.router.counters().handshakes_rejected.inc();
         }
         tracing::debug!(%error, "a handshake failed");
     });

@@ -60,7 +60,7 @@ impl Server {
 
     /// Counts and logs (with throttling) a rejected PROXY header.
     fn reject_proxy_header(&self, remote: SocketAddr, reason: &dyn Display) {
-        self.router.counters().proxy_headers_refused.inc();
+        self.router.counters().proxy_headers_rejected.inc();
         if let Some(count) = locked(&self.rejected_proxy_headers_log).allow() {
             let address = remote.ip().to_canonical();
             tracing::warn!(%address, %reason, refused = count, "rejected a PROXY header");

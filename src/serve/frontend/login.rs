@@ -93,7 +93,7 @@ pub async fn serve<S: Stream>(
         Err(final_bytes) => final_bytes,
     };
     // The login failed: send the rejection and close the connection.
-    client.server.router.counters().handshakes_refused.inc();
+    client.server.router.counters().handshakes_rejected.inc();
     // Closing can take seconds, and this buffer no longer counts against the budget.
     drop(received);
     if decoder.is_idle() {

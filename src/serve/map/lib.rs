@@ -128,7 +128,7 @@ pub struct MapMember {
     /// Whether the process held replicas when it joined.
     pub had_replicas: bool,
     /// Whether the process is leaving permanently, and so no longer counts toward
-    /// `--min-copies auto`.
+    /// `--min-replicas auto`.
     pub is_leaving: bool,
     /// Whether the process has joined the current generation of the map, as opposed to an earlier
     /// one.

@@ -75,13 +75,13 @@ impl Electorate {
     }
 
     /// Returns true if the voters that satisfy `counts` are a majority of every set.
-    pub fn has_majority(&self, counts: impl Fn(&Voter) -> bool) -> bool {
-        self.sets.iter().all(|set| is_majority(set, &counts))
+    pub fn has_quorum(&self, counts: impl Fn(&Voter) -> bool) -> bool {
+        self.sets.iter().all(|set| is_quorum(set, &counts))
     }
 
     /// Returns true if the voters that satisfy `counts` are a majority of at least one set.
-    pub fn has_majority_of_a_set(&self, counts: impl Fn(&Voter) -> bool) -> bool {
-        self.sets.iter().any(|set| is_majority(set, &counts))
+    pub fn has_quorum_of_a_set(&self, counts: impl Fn(&Voter) -> bool) -> bool {
+        self.sets.iter().any(|set| is_quorum(set, &counts))
     }
 
     /// Returns true if a decoded value is within bounds, and no voter is also a learner.
@@ -97,7 +97,7 @@ impl Electorate {
     }
 }
 
-fn is_majority(set: &BTreeSet<Voter>, counts: impl Fn(&Voter) -> bool) -> bool {
+fn is_quorum(set: &BTreeSet<Voter>, counts: impl Fn(&Voter) -> bool) -> bool {
     2 * set.iter().filter(|voter| counts(voter)).count() > set.len()
 }
 

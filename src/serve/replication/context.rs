@@ -6,7 +6,7 @@ use std::time::Duration;
 use ringpost_base::config::millis;
 use ringpost_cluster::ring::PartitionId;
 use ringpost_cluster::ring::view::{Member, MemberState, View};
-use ringpost_common::config::MinCopies;
+use ringpost_common::config::MinReplicas;
 use ringpost_common::error::Outcome;
 use ringpost_map::epoch::Process;
 use ringpost_map::{Entry, PartitionMap};
@@ -19,8 +19,8 @@ use crate::transfers::CHUNK_BYTES;
 /// The replication settings, which are the same for all of a node's partitions.
 #[derive(Debug, Clone, Copy)]
 pub struct Config {
-    /// `--min-copies`. [`Context::min_copies`] resolves it to a number.
-    pub min_copies: MinCopies,
+    /// `--min-replicas`. [`Context::min_replicas`] resolves it to a number.
+    pub min_replicas: MinReplicas,
     /// `--repair-after`, if set.
     pub repair_after_ms: Option<Millis>,
 }
@@ -34,7 +34,7 @@ pub struct Context<'a> {
     pub view: &'a View,
     pub map: &'a PartitionMap,
     /// The node holds a lease and can reach a quorum. Otherwise, it commits nothing.
-    pub has_majority: bool,
+    pub has_quorum: bool,
     /// The node has been without a quorum for longer than startup or a voter change takes.
     pub is_cut_off: bool,
     /// Derived from `view` and `map`.
@@ -46,8 +46,8 @@ pub struct Context<'a> {
 
 impl<'a> Context<'a> {
     /// Returns the number of replicas that a write currently requires.
-    pub fn min_copies(&self) -> usize {
-        self.placement.min_copies(self.replication.min_copies)
+    pub fn min_replicas(&self) -> usize {
+        self.placement.min_replicas(self.replication.min_replicas)
     }
 
     /// Returns whether a partition is unavailable in a way that a failover cannot fix. Either this
@@ -111,11 +111,11 @@ impl<'a> Context<'a> {
     ///
     /// Returns [`Outcome::Unreachable`] if too few nodes can store it at all, and [`Outcome::Busy`]
     /// if a retry may succeed soon.
-    pub fn check_min_copies(&self, listed: usize) -> Result<(), Outcome> {
+    pub fn check_min_replicas(&self, listed: usize) -> Result<(), Outcome> {
         let rejects = self.disk == LocalDisk::Rejecting;
-        if usize::from(!rejects) + self.placement.storing_peers < self.min_copies() {
+        if usize::from(!rejects) + self.placement.storing_peers < self.min_replicas() {
             Err(Outcome::Unreachable)
-        } else if rejects || listed < self.min_copies() {
+        } else if rejects || listed < self.min_replicas() {
             // Another member is about to become a replica, or the owner.
             Err(Outcome::Busy)
         } else {
@@ -136,12 +136,12 @@ impl<'a> Context<'a> {
             me: self.placement.me,
             incarnations: &self.placement.incarnations,
             missing: &self.placement.missing,
-            has_majority: self.has_majority,
+            has_quorum: self.has_quorum,
             awaits_leases: self.placement.awaits_leases,
             preference,
             zones: &self.placement.zones,
             replicas: self.placement.replicas,
-            min_copies: self.min_copies(),
+            min_replicas: self.min_replicas(),
             repair_after_ms: self.replication.repair_after_ms,
             chunk_bytes: CHUNK_BYTES,
             delays,

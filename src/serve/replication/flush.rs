@@ -28,7 +28,7 @@ impl<T> FlushWaiter<T> {
     fn settle<S: StateMachine>(self, outcome: Outcome) -> Output<S, T> {
         Output::Settled {
             to: self.to,
-            copies: self.flushed.len().max(1),
+            replicas: self.flushed.len().max(1),
             outcomes: vec![outcome],
             positions: Vec::new(),
         }
@@ -90,7 +90,7 @@ impl<T> Flushes<T> {
     ) {
         for mut waiter in std::mem::take(&mut self.0) {
             let offset = waiter.offset;
-            if Some(offset) <= committed && waiter.flushed.len() >= step.min_copies {
+            if Some(offset) <= committed && waiter.flushed.len() >= step.min_replicas {
                 step.out.push(waiter.settle(Outcome::Done));
                 continue;
             }

@@ -237,9 +237,9 @@ impl<S: StateMachine, T> Partition<S, T> {
     /// that other nodes must take over first.
     pub fn is_needed(&self, members: &Members<'_>) -> bool {
         let is_listed = members.me.is_some_and(|me| self.entry.lists(me));
-        // Too few nodes would remain for `--min-copies`, so the map keeps listing this replica.
+        // Too few nodes would remain for `--min-replicas`, so the map keeps listing this replica.
         let stays_listed = members.are_desired_in_sync(&self.entry)
-            && members.desired().len() < members.min_copies.min(2);
+            && members.desired().len() < members.min_replicas.min(2);
         let has_data =
             !members.is_restarting() && self.all_replicas().any(|replica| !replica.is_empty());
         self.is_owner() || if is_listed { !stays_listed } else { has_data }
@@ -357,7 +357,7 @@ impl<S: StateMachine, T> Partition<S, T> {
     }
 
     /// Reports [`Outcome::Done`] to `to` once the operation at `offset` has committed and is on the
-    /// disks of [`Members::min_copies`] nodes, or [`Outcome::Unknown`] after 5 s. A diskless node
+    /// disks of [`Members::min_replicas`] nodes, or [`Outcome::Unknown`] after 5 s. A diskless node
     /// counts as having it on disk.
     pub fn wait_for_disks(&mut self, step: &mut Step<'_, S, T>, to: T, offset: Offset) {
         if let Some(owner) = self.opened_mut() {
@@ -509,7 +509,7 @@ impl<S: StateMachine, T> Partition<S, T> {
 
     /// Resends the pending proposal if that is due, or submits `new_kind` if none is pending.
     fn propose(&mut self, step: &mut Step<'_, S, T>, new_kind: Option<EntryChangeKind>) {
-        if !step.has_majority {
+        if !step.has_quorum {
             return;
         }
         let kind = match (&self.proposal, new_kind) {

@@ -233,7 +233,7 @@ impl<S: StateMachine, T> Owner<S, T> {
             && entry.listed.len() == desired.len()
             && self.followers.len() + 1 == desired.len()
             && self.followers.iter().all(is_settled)
-            && members.has_majority
+            && members.has_quorum
     }
 
     // ---- Writes and reads -----------------------------------------------------------------------
@@ -346,7 +346,7 @@ impl<S: StateMachine, T> Owner<S, T> {
                 .and_then(Follower::acked)
                 .is_some()
         };
-        if !members.has_majority || !self.required.iter().all(follows) {
+        if !members.has_quorum || !self.required.iter().all(follows) {
             return None;
         }
         // Commits also wait for followers that are not listed yet. Otherwise, a slow one would
@@ -418,8 +418,12 @@ impl<S: StateMachine, T> Owner<S, T> {
             }
             let count_replicas = |offset| self.count_replicas_with(offset);
             let positions = waiter.positions(self.replica.history());
-            step.out
-                .push(waiter.settle(step.min_copies, step.replicas, count_replicas, positions));
+            step.out.push(waiter.settle(
+                step.min_replicas,
+                step.replicas,
+                count_replicas,
+                positions,
+            ));
         }
         if self.waiters.is_empty() {
             // Release the capacity, because a node has thousands of idle partitions.
@@ -439,7 +443,7 @@ impl<S: StateMachine, T> Owner<S, T> {
     /// Tells temporary replicas to backfill immediately if too few replicas have the operation at
     /// `offset`, which a caller is waiting for.
     pub(super) fn expedite_backfill(&self, step: &mut Step<'_, S, T>, offset: Offset) {
-        if self.count_replicas_with(offset) >= step.min_copies {
+        if self.count_replicas_with(offset) >= step.min_replicas {
             return;
         }
         for follower in self
@@ -830,7 +834,7 @@ impl<S: StateMachine, T> Owner<S, T> {
             self.follower(*incarnation)
                 .is_some_and(|follower| !follower.is_failing(step))
         };
-        if step.has_majority && self.required.iter().all(works) {
+        if step.has_quorum && self.required.iter().all(works) {
             self.stalled_since = None;
         } else if step.now >= *self.stalled_since.get_or_insert(step.now) + STALLED_MS {
             self.abandon_waiters(step);

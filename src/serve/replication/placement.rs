@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use ringpost_base::id::ZoneName;
 use ringpost_cluster::ring::view::{Member, MemberState, View};
 use ringpost_cluster::ring::{PartitionId, Partitions};
-use ringpost_common::config::MinCopies;
+use ringpost_common::config::MinReplicas;
 use ringpost_map::advertised::{Intent, Storage};
 use ringpost_map::epoch::Process;
 use ringpost_map::{DirectoryId, Incarnation, MapState};
@@ -77,7 +77,7 @@ pub struct Placement {
     /// The number of map members that are down.
     pub absent: usize,
     /// A quorum of the voters is up.
-    pub sees_majority: bool,
+    pub sees_quorum: bool,
     pub(super) awaits_leases: bool,
     /// The number of other live members that can store writes, meaning that they accept replicas.
     pub(super) storing_peers: usize,
@@ -112,7 +112,7 @@ impl Placement {
                 .values()
                 .filter(|member| !member.is_leaving)
                 .count(),
-            sees_majority: 2 * live_voters > map_state.voters.len(),
+            sees_quorum: 2 * live_voters > map_state.voters.len(),
             awaits_leases: map.awaits_leases.is_some(),
             ..Self::default()
         };
@@ -188,7 +188,7 @@ impl Placement {
     }
 
     /// Returns the number of replicas that a write requires under `setting`.
-    pub fn min_copies(&self, setting: MinCopies) -> usize {
+    pub fn min_replicas(&self, setting: MinReplicas) -> usize {
         setting.effective(self.staying, self.replicas)
     }
 

@@ -103,8 +103,8 @@ pub(super) fn next_replica_set<S: StateMachine>(
         .any(|follower| !is_kept(follower.incarnation));
     // Do not remove a replica if too few would remain, because losing the only listed replica would
     // make the partition unavailable. Also wait if a replacement is almost ready.
-    let is_too_few =
-        listed.len() < members.min_copies.min(2) || (listed.len() < desired_count && has_more_soon);
+    let is_too_few = listed.len() < members.min_replicas.min(2)
+        || (listed.len() < desired_count && has_more_soon);
     let is_known = |new: &ProposedReplica| {
         let mut old = entry.listed.iter();
         old.any(|old| (old.incarnation, old.first) == (new.incarnation, new.first))

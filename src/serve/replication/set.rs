@@ -92,7 +92,7 @@ pub enum Effect<S: StateMachine, T> {
     /// Report the outcomes of a caller's requests. See [`Output::Settled`].
     Settled {
         to: T,
-        copies: u8,
+        replicas: u8,
         outcomes: Vec<Outcome>,
         positions: Vec<Position>,
     },
@@ -246,13 +246,13 @@ impl<S: StateMachine, T> PartitionSet<S, T> {
     }
 
     /// Returns the number of listed replicas, if the partition accepts requests. The caller must
-    /// pass it to [`Context::check_min_copies`] before writing.
+    /// pass it to [`Context::check_min_replicas`] before writing.
     ///
     /// # Errors
     ///
     /// Returns [`Context::rejection`] otherwise.
     pub fn accepting(&self, ctx: &Context<'_>, partition: PartitionId) -> Result<usize, Outcome> {
-        let accepting = self.of(partition).accepting().filter(|_| ctx.has_majority);
+        let accepting = self.of(partition).accepting().filter(|_| ctx.has_quorum);
         accepting
             .map(|(_, listed)| listed)
             .ok_or_else(|| ctx.rejection(partition))
@@ -262,7 +262,7 @@ impl<S: StateMachine, T> PartitionSet<S, T> {
     /// date, or else an error. See [`Partition::confirm`].
     pub fn confirm(&mut self, ctx: &Context<'_>, partition: PartitionId, waiter: T) {
         self.change(ctx, partition, |machine, step| {
-            if machine.served().is_some() && ctx.has_majority {
+            if machine.served().is_some() && ctx.has_quorum {
                 machine.confirm(step, waiter, 0);
             } else {
                 machine.wait(step, waiter, vec![(0, ctx.rejection(partition))], false);
@@ -350,14 +350,14 @@ impl<S: StateMachine, T> PartitionSet<S, T> {
             Output::WantsChunk(node, priority) => Effect::WantsChunk(node, partition, priority),
             Output::Settled {
                 to,
-                copies,
+                replicas,
                 outcomes,
                 positions,
             } => {
-                let copies = u8::try_from(copies).unwrap_or(u8::MAX);
+                let replicas = u8::try_from(replicas).unwrap_or(u8::MAX);
                 Effect::Settled {
                     to,
-                    copies,
+                    replicas,
                     outcomes,
                     positions,
                 }
@@ -601,7 +601,7 @@ impl<S: StateMachine, T> PartitionSet<S, T> {
     pub fn shortfall(&self, ctx: &Context<'_>, count: impl Fn(&S) -> usize) -> Shortfall {
         // A partition that is waiting for absent nodes counts as settled, because this node cannot
         // help it.
-        let is_waiting = |id| ctx.has_majority && ctx.is_waiting(id);
+        let is_waiting = |id| ctx.has_quorum && ctx.is_waiting(id);
         let has_owners = self.ownerless.iter().copied().all(is_waiting);
         let mut all = Shortfall::new(has_owners && self.unready.is_empty());
         for &id in &self.active {

@@ -58,7 +58,7 @@ pub struct Members<'a> {
     /// still return.
     pub missing: &'a [DirectoryId],
     /// This node holds a lease and can reach a quorum. Otherwise, it commits and confirms nothing.
-    pub has_majority: bool,
+    pub has_quorum: bool,
     /// An incarnation that is gone may still be running under its lease (rule 11).
     pub awaits_leases: bool,
     /// The live members in ring order for this partition. Draining members come last, and are
@@ -69,7 +69,7 @@ pub struct Members<'a> {
     /// The number of replicas that a partition should have, including the owner's.
     pub replicas: usize,
     /// The number of replicas that must store a write before it is reported as successful.
-    pub min_copies: usize,
+    pub min_replicas: usize,
     /// `--repair-after`, if set.
     pub repair_after_ms: Option<Millis>,
     /// Target size of a snapshot chunk.
@@ -235,7 +235,7 @@ pub enum Output<S: StateMachine, T> {
     Settled {
         to: T,
         /// The number of replicas that store all of the accepted requests.
-        copies: usize,
+        replicas: usize,
         outcomes: Vec<Outcome>,
         /// One per outcome, or empty unless the caller asked for positions. Only those of accepted
         /// requests are meaningful.

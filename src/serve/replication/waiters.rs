@@ -44,20 +44,20 @@ impl<T> Waiter<T> {
         count_replicas: impl Fn(Offset) -> usize,
         positions: Vec<Position>,
     ) -> Output<S, T> {
-        let mut copies = max;
+        let mut replicas = max;
         let outcomes = self.outcomes.into_iter().map(|(offset, outcome)| {
             if offset > 0 {
                 let held = count_replicas(offset);
                 if held < min {
                     return Outcome::Unknown;
                 }
-                copies = copies.min(held);
+                replicas = replicas.min(held);
             }
             outcome
         });
         Output::Settled {
             outcomes: outcomes.collect(),
-            copies,
+            replicas,
             positions,
             to: self.to,
         }
@@ -91,8 +91,8 @@ mod tests {
     fn unpack(output: Output<Stateless, ()>) -> (usize, Vec<Outcome>) {
         match output {
             Output::Settled {
-                copies, outcomes, ..
-            } => (copies, outcomes),
+                replicas, outcomes, ..
+            } => (replicas, outcomes),
             other => panic!("{other:?}"),
         }
     }

@@ -6,7 +6,7 @@ use std::sync::{Arc, LazyLock};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
-use ringpost::config::{Config, MinCopies, Shares};
+use ringpost::config::{Config, MinReplicas, Quotas};
 use ringpost::id::{Generation, NodeId, StreamKey, UserId};
 use ringpost_chat::{FeedConfig, PartitionConfig, Resume, StreamLimits};
 use ringpost_cluster::ring::view::{Member, MemberState, Standing, View};
@@ -425,7 +425,7 @@ fn config() -> RouterConfig {
     config.streams = PartitionConfig {
         feed: FeedConfig::default(),
         replication: ringpost_replication::Config {
-            min_copies: MinCopies::Fixed(1),
+            min_replicas: MinReplicas::Fixed(1),
             repair_after_ms: Some(0),
         },
         inboxes: LIMITS,
@@ -437,7 +437,7 @@ fn config() -> RouterConfig {
         node_bytes_max: 4 * 1024 * 1024,
         message_bytes_max: 64 * 1024,
         open_bytes_max: 512 * 1024,
-        shares: Shares {
+        quotas: Quotas {
             node_percent: 100,
             inbox_percent: 100,
         },

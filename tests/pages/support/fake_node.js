@@ -8,7 +8,7 @@ const POLICY = "default-src 'none'; script-src 'self'; style-src 'self'; img-src
 const CONTENT_TYPES = { html: "text/html", css: "text/css", js: "text/javascript", svg: "image/svg+xml" };
 
 /**
- * Returns a node's share of the ring. Shares increase with the index and sum to 1.
+ * Returns a node's share of the ring. Quotas increase with the index and sum to 1.
  * @param {number} index
  * @param {number} count
  */
@@ -23,7 +23,7 @@ function cluster(count) {
     return { id, generation: 1_732_350_000_000 + index, state, draining: index === 11, under_replicated: index % 2, ...rest };
   });
   const partitions = { total: 4096, unavailable: 7, waiting_for: { "node-10": 7 }, copying: { "node-2": 30 } };
-  const map = { coordinator: "node-2", voters: ["node-1", "node-2", "node-3"], majority: true, absent: ["node-10"], partitions };
+  const map = { coordinator: "node-2", voters: ["node-1", "node-2", "node-3"], quorum: true, absent: ["node-10"], partitions };
   return { node: "node-1", cluster_id: "00000000000000c1", digest: "00112233aabbccdd", sessions: 1002, guests: 2, ...map, members };
 }
 
@@ -38,7 +38,7 @@ export const NOW = 1_732_351_000_000;
 export function report(since, end = NOW) {
   const samples = Array.from({ length: 181 }, (_, step) => end - 5_000 * (180 - step)).map((at) => ({
     ...{ at, span_ms: 5_000, sessions: 200 + (at - NOW) / 5_000, members_alive: 10, cpu_ms: 100 },
-    ...{ received: 50, delivered: 100, forwarded: 20, latency: { 0: 25, 1: 25 }, refusals: { offline: 5, too_large: 1 } },
+    ...{ received: 50, delivered: 100, forwarded: 20, latency: { 0: 25, 1: 25 }, rejections: { offline: 5, too_large: 1 } },
     ...{ stored_bytes: 2 ** 28, limit_bytes: 2 ** 30, resident_bytes: 2 ** 29, webhook_lag_ms: 1_500, archive_lag_ms: 0 },
     ...{ active_conversations: 3, passive_conversations: 40 },
   }));

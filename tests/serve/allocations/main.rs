@@ -205,7 +205,7 @@ fn membership_takes_at_most_250_bytes_and_is_accounted_accurately() {
             now: Duration::from_secs(1),
             view: &view,
             map: &map,
-            has_majority: true,
+            has_quorum: true,
             is_cut_off: false,
             placement: &Placement::new(&view, &fixture::map_state(&map, &view.me)),
             owners: &Owners::new(view.partitions),

@@ -127,7 +127,7 @@ impl<W: Workload> World<W> {
             let sees_all = nodes().all(|other| node.sees(other.process))
                 && node.rumors.iter().filter(|rumor| !rumor.is_down).count() == nodes().count();
             let is_up_to_date = sees_all && node.map_state.map.stamp == map.stamp;
-            if !is_up_to_date || !node.has_majority(now) || node.phase != Phase::Running {
+            if !is_up_to_date || !node.has_quorum(now) || node.phase != Phase::Running {
                 return Some(format!("{} is not an up-to-date member", node.id));
             }
             if node.open_requests > 0 || !node.inbox.is_empty() {

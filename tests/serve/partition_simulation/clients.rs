@@ -50,7 +50,7 @@ pub struct Waiter {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Response {
     pub outcome: Outcome,
-    pub copies: usize,
+    pub replicas: usize,
 }
 
 /// A client that sends one message at a time, retrying each until it is accepted.
@@ -183,7 +183,7 @@ impl<W: Workload> World<W> {
         let ledger = &self.ledgers[partition.get()];
         let state = node.of(partition);
         let is_up_to_date = node.map_state.map.stamp >= ledger.loss_stamp;
-        if !self.cluster.is_responsive(machine) || !node.has_majority(now) || !is_up_to_date {
+        if !self.cluster.is_responsive(machine) || !node.has_quorum(now) || !is_up_to_date {
             return None;
         }
         let reader = &mut self.readers[partition.get()][stream];
@@ -227,8 +227,10 @@ impl<W: Workload> World<W> {
         let ledger = &self.ledgers[partition.get()];
         let waiter = |claim| Waiter { request_id, claim };
         let can_accept = match request {
-            Request::Confirm => node.has_majority(now),
-            _ => state.accepting().map(|(_, copies)| copies) >= Some(node.placement.min_copies),
+            Request::Confirm => node.has_quorum(now),
+            _ => {
+                state.accepting().map(|(_, replicas)| replicas) >= Some(node.placement.min_replicas)
+            }
         };
         let Some(serving) = self.serving(machine, partition).filter(|_| can_accept) else {
             return self.wait(machine, partition, waiter(Claim::Nothing), 0, Outcome::Busy);
@@ -371,11 +373,11 @@ impl<W: Workload> World<W> {
                     is_before_loss || ledger.model.has_accepted(message),
                     "a receipt without a commit"
                 );
-                let allowed =
-                    node.placement.min_copies..=self.max_replica_count(machine, partition, message);
+                let allowed = node.placement.min_replicas
+                    ..=self.max_replica_count(machine, partition, message);
                 assert!(
-                    allowed.contains(&response.copies),
-                    "{response:?} instead of {allowed:?} copies"
+                    allowed.contains(&response.replicas),
+                    "{response:?} instead of {allowed:?} replicas"
                 );
                 "receipts"
             }
@@ -405,7 +407,7 @@ impl<W: Workload> World<W> {
                     "a write was confirmed before it committed"
                 );
                 assert!(
-                    disks >= node.placement.min_copies,
+                    disks >= node.placement.min_replicas,
                     "a write reached only {disks} disks"
                 );
                 "writes on disks"
@@ -425,10 +427,10 @@ impl<W: Workload> World<W> {
             .iter()
             .filter(|member| entry.lists(member.incarnation));
         let running = listed.filter_map(|member| self.cluster.find(member.process));
-        let copies =
+        let replicas =
             running.filter_map(|machine| self.cluster.node(machine).of(partition).replica());
         // Only count replicas in this epoch, because a later owner may have reset the others.
-        let without_message = copies.filter(|replica| {
+        let without_message = replicas.filter(|replica| {
             replica.history().position(0).epoch == entry.epoch
                 && W::accepted(replica, message).is_none()
         });

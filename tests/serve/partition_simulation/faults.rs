@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use ringpost_cluster::ring::PartitionId;
-use ringpost_common::config::MinCopies;
+use ringpost_common::config::MinReplicas;
 use ringpost_map::Removal;
 use ringpost_replication::Millis;
 
@@ -24,12 +24,12 @@ pub fn run<W: Workload>(seed: u64, is_traced: bool) -> BTreeMap<&'static str, u6
     let machines = rng.choose(&[2, 3, 3, 3, 4, 4, 5, 5, 6]);
     let replicas = rng.choose(&[1, 2, 2, 2, 2, 3, 3]);
     let copies_max = u8::try_from(replicas.min(machines)).expect("fits in a u8");
-    let auto = MinCopies::Auto;
-    let one = MinCopies::Fixed(1);
+    let auto = MinReplicas::Auto;
+    let one = MinReplicas::Fixed(1);
     let setup = Setup {
         machines,
         replicas,
-        min_copies: rng.choose(&[auto, auto, auto, one, MinCopies::Fixed(copies_max)]),
+        min_replicas: rng.choose(&[auto, auto, auto, one, MinReplicas::Fixed(copies_max)]),
         storage: rng.choose(&[
             Storage::Memory,
             Storage::Timed,
@@ -109,7 +109,11 @@ impl<W: Workload> World<W> {
                 self.after(time, Event::Start(one));
             }
             23 => self.remove(one),
-            24 if matches!(self.setup.min_copies, MinCopies::Auto | MinCopies::Fixed(1)) => {
+            24 if matches!(
+                self.setup.min_replicas,
+                MinReplicas::Auto | MinReplicas::Fixed(1)
+            ) =>
+            {
                 self.setup.replicas = 1 + self.rng.index(3);
                 self.log(|| format!("--replicas is {}", self.setup.replicas));
             }
@@ -291,7 +295,7 @@ impl<W: Workload> World<W> {
         self.run_for(1);
         let map = self.agreed.map();
         let can_shrink =
-            self.agreed.coordinator().is_some() && self.setup.min_copies == MinCopies::Auto;
+            self.agreed.coordinator().is_some() && self.setup.min_replicas == MinReplicas::Auto;
         let is_expected = |machine: &usize| {
             let node = node_id(*machine);
             !can_shrink

@@ -112,17 +112,17 @@ pub struct Placement {
     missing: Vec<DirectoryId>,
     /// The preference list of each partition.
     preferences: Vec<Vec<Process>>,
-    sees_majority: bool,
+    sees_quorum: bool,
     awaits_leases: bool,
     pub replicas: usize,
-    pub min_copies: usize,
+    pub min_replicas: usize,
     pub repair_after_ms: Option<Millis>,
 }
 
 impl Placement {
     pub fn new<W: Workload>(node: &Node<W>, setup: &Setup) -> Self {
         let replicas = setup.replicas;
-        let min_copies = setup.min_copies;
+        let min_replicas = setup.min_replicas;
         let map = &node.map_state.map;
         let voters = &node.map_state.voters;
         let live = || node.rumors.iter().filter(|rumor| !rumor.is_down);
@@ -168,10 +168,10 @@ impl Placement {
                 .collect(),
             preferences: PARTITIONS.all().map(preference).collect(),
             incarnations,
-            sees_majority: 2 * voters.iter().filter(is_live).count() > voters.len(),
+            sees_quorum: 2 * voters.iter().filter(is_live).count() > voters.len(),
             awaits_leases: map.awaits_leases.is_some(),
             replicas,
-            min_copies: min_copies.effective(staying.count(), replicas),
+            min_replicas: min_replicas.effective(staying.count(), replicas),
             repair_after_ms: setup.repair_after_ms,
         }
     }
@@ -184,7 +184,7 @@ impl Placement {
             me: self.me,
             incarnations: &self.incarnations,
             missing: &self.missing,
-            has_majority: moment.has_majority,
+            has_quorum: moment.has_quorum,
             awaits_leases: self.awaits_leases,
             preference: self
                 .preferences
@@ -192,7 +192,7 @@ impl Placement {
                 .map_or(&[], Vec::as_slice),
             zones: &[],
             replicas: self.replicas,
-            min_copies: self.min_copies,
+            min_replicas: self.min_replicas,
             repair_after_ms: self.repair_after_ms,
             chunk_bytes: moment.chunk_bytes,
             delays: &[],
@@ -204,7 +204,7 @@ impl Placement {
 #[derive(Debug, Clone, Copy)]
 pub struct Moment {
     now: Millis,
-    has_majority: bool,
+    has_quorum: bool,
     chunk_bytes: usize,
 }
 
@@ -242,7 +242,7 @@ pub struct Node<W: Workload> {
     pub map_state: MapState,
     pub placement: Placement,
     /// The quorum status that was last reported to the partitions.
-    pub had_majority: bool,
+    pub had_quorum: bool,
     /// Number of requests still waiting for a response.
     pub open_requests: usize,
     pub clock_ahead: Millis,
@@ -285,7 +285,7 @@ impl<W: Workload> Node<W> {
             last_seen: BTreeMap::new(),
             map_state: MapState::default(),
             placement: Placement::default(),
-            had_majority: false,
+            had_quorum: false,
             open_requests: 0,
             clock_ahead: 0,
         }
@@ -295,9 +295,9 @@ impl<W: Workload> Node<W> {
         &self.slots[partition.get()].state
     }
 
-    pub fn has_majority(&self, now: Millis) -> bool {
+    pub fn has_quorum(&self, now: Millis) -> bool {
         let has_lease = u128::from(now) < self.map_state.lease_until.as_millis();
-        self.placement.me.is_some() && self.placement.sees_majority && has_lease
+        self.placement.me.is_some() && self.placement.sees_quorum && has_lease
     }
 
     /// Returns whether gossip reports a process as up. A node has links only to such processes.
@@ -310,7 +310,7 @@ impl<W: Workload> Node<W> {
     pub fn moment(&self, now: Millis, chunk_bytes: usize) -> Moment {
         Moment {
             now,
-            has_majority: self.has_majority(now),
+            has_quorum: self.has_quorum(now),
             chunk_bytes,
         }
     }

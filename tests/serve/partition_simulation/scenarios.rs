@@ -5,7 +5,7 @@
 //! this file.
 
 use ringpost_cluster::ring::PartitionId;
-use ringpost_common::config::MinCopies;
+use ringpost_common::config::MinReplicas;
 use ringpost_common::error::Outcome;
 use ringpost_map::{Entry, EntryChangeKind, LEASE};
 use ringpost_replication::{Millis, Process};
@@ -45,7 +45,7 @@ fn cluster<W: Workload, const MACHINES: usize>(
     let setup = Setup {
         machines: MACHINES,
         replicas,
-        min_copies: MinCopies::Auto,
+        min_replicas: MinReplicas::Auto,
         storage,
         latency_ms: 2,
         send_interval_ms: 20,
@@ -140,13 +140,13 @@ impl<W: Workload> World<W> {
         self.send_request(machine, PARTITION, Request::Send(message(id)))
     }
 
-    /// Sends a message and asserts that it is accepted. Returns the receipt's `copies`.
+    /// Sends a message and asserts that it is accepted. Returns the receipt's `replicas`.
     #[track_caller]
     fn store_at(&mut self, machine: usize, id: u64) -> usize {
         let request_id = self.send_to(machine, id);
         let response = self.expect_response(request_id);
         assert_eq!(response.outcome, Outcome::Done);
-        response.copies
+        response.replicas
     }
 
     /// Makes the owner apply a message that never reaches `replica`.
@@ -484,7 +484,7 @@ pub fn deposed_owner_commits_and_confirms_nothing_after_a_pause<W: Workload>() {
     world.expect(|world| world.open_owner() == Some(replica));
     world.store_at(replica, 3);
     assert!(
-        world.cluster.node(owner).has_majority(world.cluster.now),
+        world.cluster.node(owner).has_quorum(world.cluster.now),
         "the lease should still be valid"
     );
     world.pause(owner, 0);
@@ -623,13 +623,13 @@ pub fn repair_starts_immediately_after_a_removal_or_for_a_waiting_sender<W: Work
     }
 }
 
-pub fn restarts_change_neither_the_voters_nor_min_copies<W: Workload>() {
+pub fn restarts_change_neither_the_voters_nor_min_replicas<W: Workload>() {
     let (mut world, [first, second, _]) = cluster::<W, 3>(2, Storage::Timed);
     world.fill_and_delay_repairs(first);
     world.terminate(first);
     world.store_at(second, 2);
     assert_eq!(world.agreed.voters().count(), 3);
-    assert_eq!(world.cluster.node(second).placement.min_copies, 2);
+    assert_eq!(world.cluster.node(second).placement.min_replicas, 2);
     assert!(!world.finish().1);
 }
 
@@ -661,7 +661,7 @@ macro_rules! scenario_tests {
             rolled_back_node_fetches_only_missing_messages
             repair_delay_depends_on_whether_the_absent_node_has_a_disk
             repair_starts_immediately_after_a_removal_or_for_a_waiting_sender
-            restarts_change_neither_the_voters_nor_min_copies
+            restarts_change_neither_the_voters_nor_min_replicas
         );
     };
     ($workload:ty: $($name:ident)*) => {

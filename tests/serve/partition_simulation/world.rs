@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use ringpost_base::id::Generation;
 use ringpost_cluster::ring::PartitionId;
-use ringpost_common::config::MinCopies;
+use ringpost_common::config::MinReplicas;
 use ringpost_map::{EntryChange, EntryChanges, Record};
 use ringpost_replication::{MessageOf, Millis, Output, Partition, Process, ReplicaMessage, Step};
 
@@ -35,7 +35,7 @@ pub const RECALLED_BYTES: &str = "recalled operation bytes";
 pub struct Setup {
     pub machines: usize,
     pub replicas: usize,
-    pub min_copies: MinCopies,
+    pub min_replicas: MinReplicas,
     pub storage: Storage,
     /// Upper bound on a message's normal latency.
     pub latency_ms: Millis,
@@ -448,8 +448,8 @@ impl<W: Workload> World<W> {
             members_changed = placement != node.placement;
             node.placement = placement;
         }
-        members_changed |= node.had_majority != node.has_majority(now);
-        node.had_majority = node.has_majority(now);
+        members_changed |= node.had_quorum != node.has_quorum(now);
+        node.had_quorum = node.has_quorum(now);
         let map = Arc::clone(&node.map_state.map);
         for partition in PARTITIONS.all() {
             let old = self.cluster.node(machine).of(partition).entry();
@@ -675,12 +675,12 @@ impl<W: Workload> World<W> {
             }
             Output::Settled {
                 to,
-                copies,
+                replicas,
                 outcomes,
                 ..
             } => {
                 let outcome = outcomes[0];
-                self.respond(machine, partition, to, Response { outcome, copies });
+                self.respond(machine, partition, to, Response { outcome, replicas });
             }
             Output::Serving => self.log(|| format!("{partition:?} n{machine} OPENS")),
             Output::Committed(_) | Output::Unresponsive(_) => {}

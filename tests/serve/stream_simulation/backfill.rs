@@ -3,7 +3,7 @@
 
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
-use ringpost::config::MinCopies;
+use ringpost::config::MinReplicas;
 
 use super::network::Ingress;
 use super::run::finish;
@@ -40,7 +40,7 @@ fn filled_cluster() -> World {
         nodes: 3,
         machines: 4,
         replicas: 2,
-        min_copies: MinCopies::Auto,
+        min_replicas: MinReplicas::Auto,
         zones: 0,
         users: 12,
         inbox_max: 10_000,

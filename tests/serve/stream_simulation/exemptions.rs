@@ -67,7 +67,7 @@ pub enum Exemption {
     /// text has since changed. The earlier reactions arrive with that change, so the next update to
     /// the text must be the full message.
     ReactionsFollow,
-    /// A message has only one replica under `--min-copies auto`, because the map had fewer than
+    /// A message has only one replica under `--min-replicas auto`, because the map had fewer than
     /// three members while the message was in flight.
     SingleReplicaInSmallCluster,
     /// A message has no outcome yet, because an owner may have stored it and retries have since

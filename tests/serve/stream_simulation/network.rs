@@ -324,9 +324,9 @@ impl World {
         };
         for (id, outcome) in ids.iter().zip(outcomes) {
             if let Outcome::InboxFull
-            | Outcome::OverInboxShare
+            | Outcome::OverInboxQuota
             | Outcome::NodeFull
-            | Outcome::OverNodeShare = outcome
+            | Outcome::OverNodeQuota = outcome
                 && let Some(number) = self.ledger.find(id)
             {
                 self.ledger.messages[number].has_failed = true;

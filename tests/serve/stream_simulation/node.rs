@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rand::RngExt as _;
-use ringpost::config::{Config, Shares};
+use ringpost::config::{Config, Quotas};
 use ringpost::error::CloseCode;
 use ringpost::id::{Generation, StreamKey};
 use ringpost_chat::{Journal, PartitionConfig, StreamLimits};
@@ -128,7 +128,7 @@ fn config(scenario: &Scenario, pid: Pid) -> RouterConfig {
     config.streams = PartitionConfig {
         feed: feed::config(scenario),
         replication: ringpost_replication::Config {
-            min_copies: scenario.min_copies,
+            min_replicas: scenario.min_replicas,
             repair_after_ms: Some(scenario.repair_after / MS),
         },
         rooms: StreamLimits {
@@ -156,7 +156,7 @@ fn config(scenario: &Scenario, pid: Pid) -> RouterConfig {
         node_bytes_max: scenario.memory,
         message_bytes_max: 64 * 1024,
         open_bytes_max: 512 * 1024,
-        shares: Shares {
+        quotas: Quotas {
             node_percent: 100,
             inbox_percent: 100,
         },

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ringpost::config::MinCopies;
+use ringpost::config::MinReplicas;
 use ringpost_chat::{EpochId, Position};
 use serde_json::Value;
 
@@ -329,13 +329,13 @@ impl World {
         let Some(number) = number.filter(|_| receipt["status"] == "accepted") else {
             return;
         };
-        let copies = receipt["copies"].as_u64().unwrap_or_default();
+        let replicas = receipt["replicas"].as_u64().unwrap_or_default();
         self.ledger
-            .record_acceptance(number, copies, self.scenario.replicas);
-        if copies == 1 && self.scenario.min_copies == MinCopies::Auto {
+            .record_acceptance(number, replicas, self.scenario.replicas);
+        if replicas == 1 && self.scenario.min_replicas == MinReplicas::Auto {
             let is_small = self.consensus.small_until > self.ledger.messages[number].created_at;
             if !self.exempt(Exemption::SingleReplicaInSmallCluster, is_small) {
-                self.fail_connection(id, "too few copies", receipt);
+                self.fail_connection(id, "too few replicas", receipt);
             }
         }
     }

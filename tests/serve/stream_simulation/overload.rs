@@ -3,7 +3,7 @@
 
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
-use ringpost::config::MinCopies;
+use ringpost::config::MinReplicas;
 
 use super::ledger::{Sent, Target};
 use super::run::finish;
@@ -71,7 +71,7 @@ fn flood_rejects_greedy_users_promptly_and_serves_quiet_users() {
         nodes: 3,
         machines: 3,
         replicas: 2,
-        min_copies: MinCopies::Auto,
+        min_replicas: MinReplicas::Auto,
         zones: 0,
         users: 24,
         inbox_max: 10_000,

@@ -2,7 +2,7 @@
 
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
-use ringpost::config::MinCopies;
+use ringpost::config::MinReplicas;
 
 use super::gossip::machine_of;
 use super::ledger::Target;
@@ -18,7 +18,7 @@ fn three_nodes(workload: Workload, replicas: usize) -> Scenario {
         nodes: 3,
         machines: 3,
         replicas,
-        min_copies: MinCopies::Fixed(1),
+        min_replicas: MinReplicas::Fixed(1),
         zones: 0,
         users: 8,
         rooms: 0,

@@ -6,7 +6,7 @@ use std::fmt;
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
-use ringpost::config::MinCopies;
+use ringpost::config::MinReplicas;
 use ringpost_cluster::ring::Partitions;
 
 use super::ledger::Target;
@@ -182,7 +182,7 @@ pub struct Scenario {
     pub nodes: usize,
     pub machines: usize,
     pub replicas: usize,
-    pub min_copies: MinCopies,
+    pub min_replicas: MinReplicas,
     /// Number of zones, or 0 for none. Machines are assigned to zones round-robin.
     pub zones: usize,
     pub users: usize,
@@ -284,13 +284,13 @@ impl fmt::Display for Scenario {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "{} nodes, {} replicas, min-copies {:?}, {} zones, {} users, inboxes of {}, \
+            "{} nodes, {} replicas, min-replicas {:?}, {} zones, {} users, inboxes of {}, \
              {} rooms and {} conversations of {}, disks: {}, lossless: {}, unreliable log: {}, \
              max-absence: {:?}, repair-after: {}, {} bytes of memory, \
              one in {} bodies of {} bytes, {} bytes per second",
             self.nodes,
             self.replicas,
-            self.min_copies,
+            self.min_replicas,
             self.zones,
             self.users,
             self.inbox_max,
@@ -345,7 +345,7 @@ impl Scenario {
             } else {
                 10_000
             },
-            min_copies: MinCopies::Fixed(1),
+            min_replicas: MinReplicas::Fixed(1),
             zones: 0,
             rooms: 0,
             conversations: 0,
@@ -424,7 +424,7 @@ impl Scenario {
         scenario
     }
 
-    /// Randomly adds memory pressure or large bodies, `--min-copies auto`, zone failures, power
+    /// Randomly adds memory pressure or large bodies, `--min-replicas auto`, zone failures, power
     /// cuts and removals.
     fn vary_storage(&mut self, rng: &mut StdRng) {
         match rng.random_range(0..10) {
@@ -433,7 +433,7 @@ impl Scenario {
             _ => {}
         }
         if self.replicas > 1 && rng.random_bool(0.5) {
-            self.min_copies = MinCopies::Auto;
+            self.min_replicas = MinReplicas::Auto;
         }
         if self.replicas > 1 && rng.random_bool(0.3) {
             self.zones = rng.random_range(2..=3);

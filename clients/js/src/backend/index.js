@@ -7,7 +7,7 @@ import { pipe } from "./pipe.js";
 import { send } from "./send.js";
 
 export { RingpostError };
-export { signToken, verifyEvents, verifyQuestion } from "./signatures.js";
+export { signToken, verifyEvents, verifyCallback } from "./signatures.js";
 
 /** @import * as Api from "../../backend.d.ts" */
 /** @import { Call } from "./nodes.js" */

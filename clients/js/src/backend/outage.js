@@ -29,8 +29,8 @@ export async function isUnavailable(nodes, room, signal) {
  */
 async function isUnavailableAt(get, room) {
   try {
-    const { majority, partitions } = await get("/v1/cluster");
-    if (majority === false) return true;
+    const { quorum, partitions } = await get("/v1/cluster");
+    if (quorum === false) return true;
     if (!partitions.unavailable) return false;
     // Unlike other reads, this one does not wait for the room to get an owner. An error with a cause
     // is this client's, not the node's.

@@ -58,12 +58,12 @@ export async function signToken(claims, key, { expiresInS = 3600, alg = "HS256",
 /** @type {typeof Api.verifyEvents} */
 export async function verifyEvents(request, secrets) {
   const { events } = await verify(request, secrets);
-  if (!Array.isArray(events)) throw unauthorized("no events. For callbacks, use verifyQuestion");
+  if (!Array.isArray(events)) throw unauthorized("no events. For callbacks, use verifyCallback");
   return events;
 }
 
-/** @type {typeof Api.verifyQuestion} */
-export async function verifyQuestion(request, secrets) {
+/** @type {typeof Api.verifyCallback} */
+export async function verifyCallback(request, secrets) {
   const question = await verify(request, secrets);
   if (typeof question.action !== "string") {
     throw unauthorized("no action. For webhooks, use verifyEvents");

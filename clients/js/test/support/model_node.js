@@ -27,7 +27,7 @@ export class Room {
    * (the position of its last change) and `unreadAt` (the offset at which it became unread).
    */
   stored = [];
-  /** Member state by user: `rights`, `read`, `data`, `prefs` and the offset `hiddenUpTo`. */
+  /** Member state by user: `permissions`, `read`, `data`, `prefs` and the offset `hiddenUpTo`. */
   members = new Map();
   /** Frames not yet delivered to the session. */
   live = [];
@@ -84,7 +84,7 @@ export class Room {
   add(user, hideHistory = false) {
     if (this.members.has(user)) return;
     const read = this.#next();
-    this.members.set(user, { rights: "rw", read, data: {}, prefs: { alerts: "all", data: {} }, addedAt: this.#clock(), hiddenUpTo: hideHistory ? read.offset : 0 });
+    this.members.set(user, { permissions: "rw", read, data: {}, prefs: { alerts: "all", data: {} }, addedAt: this.#clock(), hiddenUpTo: hideHistory ? read.offset : 0 });
     if (user === this.user) this.start = read;
     this.#emitMember(user);
   }
@@ -93,7 +93,7 @@ export class Room {
   togglePermissions(user) {
     const member = this.members.get(user);
     if (!member) return;
-    member.rights = member.rights === "r" ? "rw" : "r";
+    member.permissions = member.permissions === "r" ? "rw" : "r";
     this.#next();
     this.#emitMember(user);
   }
@@ -244,15 +244,15 @@ export class Room {
 
   /** Returns this room's entry in the user's room list. */
   summary() {
-    const { rights, read, prefs, addedAt } = this.members.get(this.user);
+    const { permissions, read, prefs, addedAt } = this.members.get(this.user);
     const unread = this.#unread(this.user);
     const mentions = unread.filter(({ now }) => now.mentions?.includes(this.user)).length;
     const last = this.visible().findLast(({ silent }) => !silent);
-    return { room: this.name, rights, unread: unread.length, mentions, read, data: this.data, prefs, added_ts: addedAt, ...(last && { last }) };
+    return { room: this.name, permissions, unread: unread.length, mentions, read, data: this.data, prefs, added_ts: addedAt, ...(last && { last }) };
   }
 
   memberList() {
-    return [...this.members].map(([user, { rights, read, data }]) => ({ user, rights, read, data })).sort((one, other) => one.user.localeCompare(other.user));
+    return [...this.members].map(([user, { permissions, read, data }]) => ({ user, permissions, read, data })).sort((one, other) => one.user.localeCompare(other.user));
   }
 
   /** Handles `history`, returning at most `pageMax` entries. */

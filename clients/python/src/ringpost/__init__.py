@@ -9,7 +9,7 @@ from ._error import RingpostError
 from ._sync.backend import Backend
 from ._text import text_of
 from ._tokens import sign_token
-from ._webhooks import verify_events, verify_question
+from ._webhooks import verify_callback, verify_events
 
 __all__ = [
     "AsyncBackend",
@@ -23,7 +23,7 @@ __all__ = [
     "sign_token",
     "text_of",
     "types",
+    "verify_callback",
     "verify_events",
-    "verify_question",
     "webhook_types",
 ]

@@ -7,7 +7,7 @@ from typing import Any, Protocol, cast
 from standardwebhooks import Webhook, WebhookVerificationError
 
 from ._error import RingpostError
-from .webhook_types import Event, Question
+from .webhook_types import Callback, Event
 
 
 class Headers(Protocol):
@@ -34,12 +34,12 @@ def verify_events(body: bytes | str, headers: Headers, secrets: str | Sequence[s
     return cast(list[Event], verify_request(body, headers, secrets, "events")["events"])
 
 
-def verify_question(body: bytes | str, headers: Headers, secrets: str | Sequence[str]) -> Question:
+def verify_callback(body: bytes | str, headers: Headers, secrets: str | Sequence[str]) -> Callback:
     """Verifies a callback request to `--access-url`, and returns its parsed body.
 
     The arguments and exceptions are the same as for `verify_events`.
     """
-    return cast(Question, verify_request(body, headers, secrets, "action"))
+    return cast(Callback, verify_request(body, headers, secrets, "action"))
 
 
 def verify_request(body: bytes | str, headers: Headers, secrets: str | Sequence[str], field: str) -> dict[str, Any]:

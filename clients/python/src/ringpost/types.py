@@ -271,9 +271,9 @@ class NodeRemoval(TypedDict):
     """The node's state. `gone` means that it is not a member. With `accept_loss` or `force`, a running node is reported as `absent` while its previous data directory is missing."""
     generation: NotRequired[int]
     """The generation of the member's most recent process. Absent if the state is `gone`."""
-    copies: int
+    replicas: int
     """The number of partitions that have a replica on this member."""
-    only_copies: int
+    only_replicas: int
     """The number of those partitions that have no in-sync replica on any other member."""
     shared_with_absent: int
     """The number of those partitions whose other in-sync replicas are all on absent members."""
@@ -292,6 +292,10 @@ class Partitions(TypedDict):
     """The number of unavailable partitions that are waiting for each member. A partition may be waiting for any one of several members."""
     copying: dict[str, int]
     """For each live member, the number of partitions that it should hold but has not finished syncing."""
+
+
+Permissions: TypeAlias = Literal["rw", "r"]
+"""A member's permissions: `rw` to read and send, or `r` for read-only access."""
 
 
 class Position(TypedDict):
@@ -334,7 +338,7 @@ class Receipt(TypedDict):
     """The message ID."""
     status: Literal["accepted", "sent"]
     """`accepted` if the message was stored (`qos` 1), or `sent` if it was handed to at least one session (`qos` 0)."""
-    copies: NotRequired[int]
+    replicas: NotRequired[int]
     """For `accepted`: the number of nodes that stored the message."""
     duplicate: NotRequired[Literal[True]]
     """For `accepted`: present if the message was a duplicate, which is not delivered again."""
@@ -358,10 +362,6 @@ class Removed(TypedDict):
     """The number of messages that were removed."""
 
 
-Rights: TypeAlias = Literal["rw", "r"]
-"""A member's permissions: `rw` to read and send, or `r` for read-only access."""
-
-
 class RoomData(TypedDict):
     """A room's data."""
 
@@ -373,7 +373,7 @@ class RoomData(TypedDict):
 
 class RoomMembersMember(TypedDict):
     user: str
-    rights: Rights
+    permissions: Permissions
     read: Position
     hidden_through: NotRequired[int]
     """The member cannot see, and so has not read, the messages up to this offset."""
@@ -405,7 +405,7 @@ class Sample(TypedDict):
     """Always 0 on platforms other than Linux."""
     latency: dict[str, int]
     """The number of receipts per latency bucket, keyed by bucket index. Unlike percentiles, buckets can be summed across nodes."""
-    refusals: dict[str, int]
+    rejections: dict[str, int]
     """The number of failed requests, keyed by error code."""
     at: int
     """The sample time in milliseconds since the Unix epoch. Always a multiple of 5000."""
@@ -495,7 +495,7 @@ StoredMessage = TypedDict(
 
 class UserRoom(TypedDict):
     room: str
-    rights: Rights
+    permissions: Permissions
     unread: int
     """The number of messages from other users after `read`, including any that are no longer stored. A streamed message counts at the position where it ended."""
     mentions: int
@@ -715,7 +715,7 @@ Activity = TypedDict(
         "at": int,
         "node": str,
         "event": Literal[
-            "accepted", "sent", "refused", "delivered", "dropped", "acknowledged", "connected", "closed", "gap"
+            "accepted", "sent", "rejected", "delivered", "dropped", "acknowledged", "connected", "closed", "gap"
         ],
         "user": NotRequired[str],
         "session": NotRequired[str],
@@ -751,7 +751,7 @@ class Cluster(TypedDict):
     """The node that coordinates the partition map. Absent if this node does not know of one."""
     voters: list[str]
     """The nodes that vote on changes to the partition map. Empty until this node has a map."""
-    majority: bool
+    quorum: bool
     """Whether this node can reach a quorum of the voters. Without one, it cannot store anything."""
     absent: list[str]
     """Members of the partition map that are not live, and removed members that a partition still needs."""
@@ -797,7 +797,7 @@ class History(TypedDict):
 class MemberOptions(TypedDict):
     """The options for one membership."""
 
-    rights: NotRequired[Rights]
+    permissions: NotRequired[Permissions]
     """The member's permissions. If omitted, an existing member is unchanged and a new member gets `rw`."""
     history: NotRequired[bool]
     """Set to false to hide messages from before the user became a member. If omitted, an existing member is unchanged and a new member sees all history."""
@@ -809,10 +809,10 @@ class MemberUpdate(TypedDict):
     """A bulk membership update. At least one of `add` and `remove` is required."""
 
     add: NotRequired[list[Name]]
-    """The users to add. `rights`, `history` and `data` apply to all of them."""
+    """The users to add. `permissions`, `history` and `data` apply to all of them."""
     remove: NotRequired[list[Name]]
     """The users to remove. Must not overlap with `add`."""
-    rights: NotRequired[Rights]
+    permissions: NotRequired[Permissions]
     """The member's permissions. If omitted, an existing member is unchanged and a new member gets `rw`."""
     history: NotRequired[bool]
     """Set to false to hide messages from before the user became a member. If omitted, an existing member is unchanged and a new member sees all history."""

@@ -109,7 +109,7 @@ class MemberEvent(TypedDict):
     room: str
     user: str
     member: bool
-    rights: NotRequired[Literal["rw", "r"]]
+    permissions: NotRequired[Literal["rw", "r"]]
     """The member's permissions. Omitted if the membership has ended."""
     version: int
     """If two events describe the same message or membership, the higher version wins."""
@@ -219,8 +219,8 @@ class NodeDownEvent(TypedDict):
     """Identifies the failed process."""
 
 
-class ConnectQuestion(TypedDict):
-    """Asks the backend to identify a client that has no token. Respond with a `ConnectAnswer`."""
+class ConnectCallback(TypedDict):
+    """Asks the backend to identify a client that has no token. Respond with a `ConnectResponse`."""
 
     action: Literal["connect"]
     headers: dict[str, str]
@@ -244,7 +244,7 @@ Claims: TypeAlias = dict[str, Any]
 """The claims from the user's token or login."""
 
 
-class AccessAnswer(TypedDict):
+class AccessResponse(TypedDict):
     """The response to a `join`, `history`, `send` or `presence` callback."""
 
     allow: bool
@@ -252,7 +252,7 @@ class AccessAnswer(TypedDict):
     """How long the decision is valid, in milliseconds. If omitted, it is not cached, and a session that it admits stays in the room."""
 
 
-class CheckAnswer(TypedDict):
+class CheckResponse(TypedDict):
     """The response to a `check` callback."""
 
     allow: bool
@@ -262,7 +262,7 @@ class CheckAnswer(TypedDict):
     """Why the message was rejected. The client receives the first 500 characters."""
 
 
-class ConnectAnswer(TypedDict):
+class ConnectResponse(TypedDict):
     """The response to a `connect` callback."""
 
     allow: bool
@@ -298,8 +298,8 @@ Event: TypeAlias = (
 )
 
 
-class JoinQuestion(TypedDict):
-    """Asks whether the user may join the room and read its history. Respond with an `AccessAnswer`."""
+class JoinCallback(TypedDict):
+    """Asks whether the user may join the room and read its history. Respond with an `AccessResponse`."""
 
     action: Literal["join"]
     user: str
@@ -309,8 +309,8 @@ class JoinQuestion(TypedDict):
     """Data supplied by a Centrifugo client. Do not trust it."""
 
 
-class HistoryQuestion(TypedDict):
-    """Asks whether the user may read the room's history. Respond with an `AccessAnswer`."""
+class HistoryCallback(TypedDict):
+    """Asks whether the user may read the room's history. Respond with an `AccessResponse`."""
 
     action: Literal["history"]
     user: str
@@ -318,8 +318,8 @@ class HistoryQuestion(TypedDict):
     room: str
 
 
-class SendQuestion(TypedDict):
-    """Asks whether the user may send to `room` or to the user `to`. Respond with an `AccessAnswer`."""
+class SendCallback(TypedDict):
+    """Asks whether the user may send to `room` or to the user `to`. Respond with an `AccessResponse`."""
 
     action: Literal["send"]
     user: str
@@ -329,8 +329,8 @@ class SendQuestion(TypedDict):
     """The target user. Omitted if `room` is present."""
 
 
-class PresenceQuestion(TypedDict):
-    """Asks whether the user may see the presence of `room` or of the user `to`. Respond with an `AccessAnswer`."""
+class PresenceCallback(TypedDict):
+    """Asks whether the user may see the presence of `room` or of the user `to`. Respond with an `AccessResponse`."""
 
     action: Literal["presence"]
     user: str
@@ -340,8 +340,8 @@ class PresenceQuestion(TypedDict):
     """The target user. Omitted if `room` is present."""
 
 
-class CheckQuestion(TypedDict):
-    """Asks whether to accept a message, edit or reaction. Respond with a `CheckAnswer`."""
+class CheckCallback(TypedDict):
+    """Asks whether to accept a message, edit or reaction. Respond with a `CheckResponse`."""
 
     action: Literal["check"]
     user: str
@@ -362,8 +362,8 @@ class CheckQuestion(TypedDict):
     qos: NotRequired[Literal[0]]
 
 
-class CallQuestion(TypedDict):
-    """A method call from a client. Respond with a `CallAnswer`."""
+class CallCallback(TypedDict):
+    """A method call from a client. Respond with a `CallResponse`."""
 
     action: Literal["call"]
     user: str
@@ -375,7 +375,7 @@ class CallQuestion(TypedDict):
     """The argument: any JSON value."""
 
 
-class CallRefusal(TypedDict):
+class CallRejection(TypedDict):
     error: str | CallError
     """A string is returned to the client as the message of a `not_allowed` error."""
 
@@ -386,13 +386,13 @@ class Events(TypedDict):
     events: list[Event]
 
 
-Question: TypeAlias = (
-    JoinQuestion | HistoryQuestion | SendQuestion | PresenceQuestion | CheckQuestion | ConnectQuestion | CallQuestion
+Callback: TypeAlias = (
+    JoinCallback | HistoryCallback | SendCallback | PresenceCallback | CheckCallback | ConnectCallback | CallCallback
 )
 
 
-CallAnswer: TypeAlias = CallResult | CallRefusal
+CallResponse: TypeAlias = CallResult | CallRejection
 """The response to a `call` callback."""
 
 
-Answer: TypeAlias = AccessAnswer | CheckAnswer | ConnectAnswer | CallAnswer
+CallbackResponse: TypeAlias = AccessResponse | CheckResponse | ConnectResponse | CallResponse

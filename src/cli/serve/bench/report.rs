@@ -117,8 +117,8 @@ impl Counts {
             },
             "total": {
                 "sent": sent.total, "accepted": accepted.total, "failed": failed,
-                "unanswered": self.in_flight(), "delivered": delivered.total, "lost": lost,
-                "repeated": duplicated, "redelivered": redelivered,
+                "pending": self.in_flight(), "delivered": delivered.total, "lost": lost,
+                "duplicated": duplicated, "redelivered": redelivered,
                 "out_of_order": out_of_order, "foreign": self.foreign, "not_sent": self.not_sent,
             },
             "failures": self.failures,

@@ -39,7 +39,7 @@ pub fn user(user: &Value) -> String {
     let page = &user["conversations"];
     let conversations = list(&page["rooms"]).map(|conversation| {
         let [room, permissions, unread] =
-            ["room", "rights", "unread"].map(|field| cell(&conversation[field]));
+            ["room", "permissions", "unread"].map(|field| cell(&conversation[field]));
         [room, permissions, unread, time(&conversation["last"]["ts"])]
     });
     let is_partial = ["next", "unavailable", "partial"]
@@ -90,7 +90,7 @@ pub fn room(room: &Value, members: &Value) -> String {
             cell(&member["read"]["epoch"]),
             cell(&member["read"]["offset"])
         );
-        [cell(&member["user"]), cell(&member["rights"]), read]
+        [cell(&member["user"]), cell(&member["permissions"]), read]
     });
     let title = match members["next"] {
         Value::Null => "Members".to_owned(),
@@ -291,11 +291,11 @@ mod tests {
 
     #[test]
     fn tail_lines_neutralize_terminal_control_characters() {
-        let event = json!({"at": 1500, "node": "n1", "event": "refused", "user": "eve", "from": "eve",
+        let event = json!({"at": 1500, "node": "n1", "event": "rejected", "user": "eve", "from": "eve",
             "to": {"room": "lobby"}, "id": "\u{1b}[2J\u{202e} to=bob", "code": "not_allowed", "detail": "denied"});
         assert_eq!(
             tail_line(&event),
-            "1970-01-01T00:00:01.500Z  n1  refused       id=\"\u{fffd}[2J\u{fffd} to=bob\" from=eve room=lobby code=not_allowed - denied"
+            "1970-01-01T00:00:01.500Z  n1  rejected      id=\"\u{fffd}[2J\u{fffd} to=bob\" from=eve room=lobby code=not_allowed - denied"
         );
     }
 }

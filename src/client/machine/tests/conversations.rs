@@ -40,7 +40,7 @@ fn listed(room: &str, read: u64, top: u64) -> Value {
 /// Returns a room list item. `read` is the user's read position, `top` is the end of the stream,
 /// and live entries begin after `start`.
 fn listed_from(room: &str, read: u64, top: u64, start: u64) -> Value {
-    json!({"room": room, "rights": "rw", "unread": 0, "read": at(read), "top": at(top), "start": at(start),
+    json!({"room": room, "permissions": "rw", "unread": 0, "read": at(read), "top": at(top), "start": at(start),
         "last": message(room, top)})
 }
 

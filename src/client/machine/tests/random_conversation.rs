@@ -163,7 +163,7 @@ impl Conversation {
             .filter(|(at, id)| at == id && *at <= top)
             .last();
         let last = last.and_then(|(offset, _)| self.entry(offset, top));
-        let room = json!({"room": ROOM, "rights": "rw", "unread": 0, "read": at(read), "top": at(top),
+        let room = json!({"room": ROOM, "permissions": "rw", "unread": 0, "read": at(read), "top": at(top),
             "start": at(listener.start), "last": last});
         json!({"type": "rooms", "id": id, "unread": 0, "rooms": [room]})
     }

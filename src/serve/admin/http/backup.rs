@@ -88,7 +88,7 @@ pub(super) async fn backup(
         description = "A `RestoreRequest` message."),
     responses(
         (status = 200, body = inline(Protobuf), content_type = MEDIA_TYPE,
-            description = "A `RestoreReply` message. The step is on disk on `--min-copies` nodes, \
+            description = "A `RestoreReply` message. The step is on disk on `--min-replicas` nodes, \
                            or for an import, in the archive."),
         (status = 400,
             description = "`bad_request`: the `Content-Type` is wrong, the body cannot be decoded, \

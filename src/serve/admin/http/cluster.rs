@@ -42,7 +42,7 @@ struct Cluster<'a> {
     /// The nodes that vote on changes to the partition map. Empty until this node has a map.
     voters: Vec<&'a str>,
     /// Whether this node can reach a quorum of the voters. Without one, it cannot store anything.
-    majority: bool,
+    quorum: bool,
     /// Members of the partition map that are not live, and removed members that a partition still
     /// needs.
     absent: Vec<&'a str>,
@@ -318,7 +318,7 @@ pub(super) async fn cluster(State(admin): AdminState) -> Response {
         guests,
         coordinator: map_state.coordinator.as_ref().map(NodeId::as_str),
         voters: map_state.voters.iter().map(NodeId::as_str).collect(),
-        majority: router.cluster.has_majority(),
+        quorum: router.cluster.has_quorum(),
         absent: absent.map(NodeId::as_str).collect(),
         partitions: Partitions::new(&topology),
         archive: ArchiveStatus::of(&admin),

@@ -112,8 +112,8 @@ fn removal_report(topology: &Topology, node: &NodeId, accepts_loss: bool) -> Nod
             _ => RemovalState::Live,
         },
         generation: member.map(|member| member.process.0),
-        copies: 0,
-        only_copies: 0,
+        replicas: 0,
+        only_replicas: 0,
         shared_with_absent: 0,
     };
     let member = member.filter(|_| !is_missing || !topology.is_present(node));
@@ -138,10 +138,10 @@ fn removal_report(topology: &Topology, node: &NodeId, accepts_loss: bool) -> Nod
             .map(|replica| topology.is_present(&replica.node))
             .collect();
         if entry.lists(member.incarnation) || others_live.is_empty() {
-            report.copies += 1;
+            report.replicas += 1;
         }
         if others_live.is_empty() {
-            report.only_copies += 1;
+            report.only_replicas += 1;
         } else if entry.is_in_sync(member.incarnation) && !others_live.contains(&true) {
             report.shared_with_absent += 1;
         }
@@ -220,12 +220,12 @@ pub(super) async fn remove_node(
     if is_dry_run || is_done(&report) {
         return Ok(json(&report));
     }
-    let has_majority = admin.router.cluster.has_majority();
+    let has_quorum = admin.router.cluster.has_quorum();
     match report.state {
         RemovalState::Gone | RemovalState::Leaving => {}
-        RemovalState::Live if !has_majority => {
+        RemovalState::Live if !has_quorum => {
             return Err(conflict(
-                "there is no majority, and this member is running: start or remove the absent \
+                "there is no quorum, and this member is running: start or remove the absent \
                  members first",
             ));
         }
@@ -235,18 +235,18 @@ pub(super) async fn remove_node(
             ));
         }
         RemovalState::Live => request_drain(&admin, &node).await?,
-        RemovalState::Absent if !has_majority && is_forced => admin.map.force_out(node.clone()),
-        RemovalState::Absent if !has_majority => {
+        RemovalState::Absent if !has_quorum && is_forced => admin.map.force_out(node.clone()),
+        RemovalState::Absent if !has_quorum => {
             return Err(conflict(
-                "there is no majority: start the absent nodes, or use --force (force=true) if \
+                "there is no quorum: start the absent nodes, or use --force (force=true) if \
                  they are gone for good",
             ));
         }
-        RemovalState::Absent if report.only_copies > 0 && !accepts_loss => {
+        RemovalState::Absent if report.only_replicas > 0 && !accepts_loss => {
             return Err(conflict(format!(
-                "it has the only in-sync copies of {} partitions: start it again, or use \
+                "it has the only in-sync replicas of {} partitions: start it again, or use \
                  --accept-loss (accept_loss=true)",
-                report.only_copies
+                report.only_replicas
             )));
         }
         RemovalState::Absent if accepts_loss => {

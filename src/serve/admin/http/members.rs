@@ -170,7 +170,7 @@ pub(super) async fn add_member(
     params(RoomPath, UserPath),
     responses(
         (status = 200, body = Membership,
-            description = "The removal is stored on `--min-copies` nodes."),
+            description = "The removal is stored on `--min-replicas` nodes."),
         (status = 429,
             description = "`rate_limited`: the node is handling too many membership requests. \
                            Nothing was changed."),

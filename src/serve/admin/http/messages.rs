@@ -183,7 +183,7 @@ impl<'a> Removed<'a> {
     params(UserPath, IdempotencyHeader),
     responses(
         (status = 200, body = Removed,
-            description = "The removal is stored on `--min-copies` nodes."),
+            description = "The removal is stored on `--min-replicas` nodes."),
         (status = 504,
             description = "`unknown`: a node did not confirm the removal in time. Retry the \
                            request."),
@@ -208,7 +208,7 @@ pub(super) async fn clear_inbox(
     params(RoomPath, IdempotencyHeader),
     responses(
         (status = 200, body = Removed,
-            description = "The removal is stored on `--min-copies` nodes."),
+            description = "The removal is stored on `--min-replicas` nodes."),
         (status = 504,
             description = "`unknown`: a node did not confirm the removal in time. Retry the \
                            request."),
@@ -234,7 +234,7 @@ pub(super) async fn clear_room(
     params(UserPath, IdempotencyHeader),
     responses(
         (status = 200, body = Removed,
-            description = "The removal is stored on `--min-copies` nodes."),
+            description = "The removal is stored on `--min-replicas` nodes."),
         (status = 504,
             description = "`unknown`: a node did not respond in time. The messages on all other \
                            nodes were removed. Retry the request."),

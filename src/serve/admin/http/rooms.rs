@@ -197,7 +197,7 @@ pub(super) async fn get_room(
     params(RoomPath, IdempotencyHeader),
     responses(
         (status = 200, body = Removed,
-            description = "The removal is stored on `--min-copies` nodes."),
+            description = "The removal is stored on `--min-replicas` nodes."),
         (status = 429,
             description = "`rate_limited`: the node is handling too many membership requests. \
                            Nothing was changed."),

@@ -233,7 +233,7 @@ pub(super) async fn disconnect(
     params(UserPath, IdempotencyHeader),
     responses(
         (status = 200, body = Removed,
-            description = "The removals are stored on `--min-copies` nodes."),
+            description = "The removals are stored on `--min-replicas` nodes."),
         (status = 429,
             description = "`rate_limited`: the node is handling too many membership requests. \
                            Nothing was changed."),

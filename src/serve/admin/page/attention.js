@@ -23,7 +23,7 @@ import { LATE_MS, STEP_MS } from "./stats.js";
  * }} Cluster
  * @typedef {{ node: string, ts: number, partitions: number }} AcceptedLoss
  * @typedef {{
- *   node: string, cluster_id?: string, coordinator?: string, voters: string[], majority: boolean,
+ *   node: string, cluster_id?: string, coordinator?: string, voters: string[], quorum: boolean,
  *   absent: string[], partitions: Partitions, accepted_losses?: AcceptedLoss[],
  * }} PartitionMap
  */
@@ -57,7 +57,7 @@ const RULES = {
 const SEVERITIES = ["critical", "warning", "info"];
 /** The alerts that a node causes on the other nodes by failing. */
 const SYMPTOMS = [
-  "MembersSuspect", "ViewsDiffer", "LinkDown", "UnderReplicated", "PartitionsUnavailable", "NoMajority", "MessagesFail",
+  "MembersSuspect", "ViewsDiffer", "LinkDown", "UnderReplicated", "PartitionsUnavailable", "NoQuorum", "MessagesFail",
   "DeliverySlow",
 ].map((name) => `Ringpost${name}`);
 const VIEWS_DIFFER_STEPS = (RULES.RingpostViewsDiffer.minutes * 60_000) / STEP_MS;
@@ -87,7 +87,7 @@ export function collectAlerts(cluster, stats) {
 function withoutSymptoms(alerts) {
   const cause = alerts.find(({ name }) => name === RULES.RingpostNodeDown.name);
   if (!cause) return alerts;
-  const hasNoQuorum = alerts.some(({ name }) => name === "RingpostNoMajority");
+  const hasNoQuorum = alerts.some(({ name }) => name === "RingpostNoQuorum");
   const symptoms = alerts.filter(({ name = "" }) => SYMPTOMS.includes(name) || (hasNoQuorum && name === "RingpostNotReady"));
   const effects = symptoms.filter(({ severity }) => severity === "critical").map(({ summary }) => `${summary}.`);
   const folded = {

@@ -34,12 +34,12 @@ const SESSION_COLUMNS = [
   ["Rooms", ({ rooms = [], room_count = 0 }) => (room_count ? make("div", "", links("room", rooms), make("p", "soft", truncationNote(rooms, room_count))) : NONE), "prose"],
 ];
 
-/** @param {{ rights: string }} member */
-const permissionsLabel = ({ rights }) => (rights === "r" ? "read-only" : "read-write");
+/** @param {{ permissions: string }} member */
+const permissionsLabel = ({ permissions }) => (permissions === "r" ? "read-only" : "read-write");
 
 /**
  * @type {Column<{
- *   room: string, rights: string, unread: number, last?: { ts: number, from: string },
+ *   room: string, permissions: string, unread: number, last?: { ts: number, from: string },
  * }>[]}
  */
 const CONVERSATION_COLUMNS = [
@@ -50,7 +50,7 @@ const CONVERSATION_COLUMNS = [
   ["From", ({ last }) => last && link("user", last.from)],
 ];
 
-/** @type {Column<{ user: string, rights: string, read: { offset: number } }>[]} */
+/** @type {Column<{ user: string, permissions: string, read: { offset: number } }>[]} */
 const MEMBER_COLUMNS = [
   ["User", (it) => link("user", it.user), "prose"],
   ["Permissions", permissionsLabel],

@@ -64,7 +64,7 @@ function drawMap(map) {
     ["Cluster ID", ({ cluster_id }) => cluster_id ?? NONE],
     ["Coordinator", ({ coordinator }) => coordinator ?? NONE],
     ["Voters", ({ voters }) => voters.join(", ") || NONE],
-    ["Quorum", ({ majority }) => make("span", majority ? "good" : "bad", majority ? "yes" : "no")],
+    ["Quorum", ({ quorum }) => make("span", quorum ? "good" : "bad", quorum ? "yes" : "no")],
     ["Absent", ({ absent }) => absent.join(", ") || NONE],
     ["Unavailable partitions", () => make("span", unavailable ? "bad" : "", waiting)],
     ["Replicating", () => byNode(copying, "to").join(", ") || NONE],
@@ -107,7 +107,7 @@ function drawTotals(members, stats) {
     ["Messages in", rate(perSecond(latest, (it) => it.received))],
     ["Messages out", rate(perSecond(latest, (it) => it.delivered))],
     ["p99 latency", latency ? duration(latency) : NONE],
-    ["Rejections", rate(perSecond(latest, (it) => sum(Object.values(it.refusals), Number)))],
+    ["Rejections", rate(perSecond(latest, (it) => sum(Object.values(it.rejections), Number)))],
     ["Stored (replicated)", bytes(sum(latest, (it) => it.stored_bytes))],
     ["Under-replicated", count(underReplicated), underReplicated ? "bad" : ""],
   ]);
@@ -151,9 +151,9 @@ function drawCharts(members, stats) {
     line("p90", GREEN, (step) => stats.latency(step, 0.9)),
     line("p99", AMBER, (step) => stats.latency(step, 0.99)),
   ]);
-  for (const code of all.flat().flatMap((it) => Object.keys(it.refusals))) seenCodes.add(code);
+  for (const code of all.flat().flatMap((it) => Object.keys(it.rejections))) seenCodes.add(code);
   const rejections = [...seenCodes]
-    .map((code, index) => line(code, RED - 83 * index, (step) => perSecond(step, (it) => it.refusals[code] ?? 0)))
+    .map((code, index) => line(code, RED - 83 * index, (step) => perSecond(step, (it) => it.rejections[code] ?? 0)))
     .filter(({ values }) => values.some(Boolean));
   charts.rejections.draw(end, rejections.length ? rejections : [line("all", BLUE, () => 0)]);
   charts.memory.draw(end, [

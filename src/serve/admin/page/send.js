@@ -34,7 +34,7 @@ export function bindSendForm(to, signal) {
     report("soft", "sending");
     // Splice in the body verbatim, because parsing and reserializing it would round large numbers.
     await requestJson("/v1/send", signal, `${head.slice(0, -1)},"body":${body}}`).then(
-      ({ status, copies }) => report("good", `${status}: ${id}${copies ? `, ${copies} ${copies > 1 ? "replicas" : "replica"}` : ""}`),
+      ({ status, replicas }) => report("good", `${status}: ${id}${replicas ? `, ${replicas} ${replicas > 1 ? "replicas" : "replica"}` : ""}`),
       (error) => report("bad", errorMessage(error)),
     );
     isSending = false;

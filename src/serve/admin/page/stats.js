@@ -5,7 +5,7 @@
 /**
  * @typedef {{
  *   at: number, span_ms: number, received: number, delivered: number, forwarded: number,
- *   cpu_ms: number, latency: Record<number, number>, refusals: Record<string, number>,
+ *   cpu_ms: number, latency: Record<number, number>, rejections: Record<string, number>,
  *   sessions: number, members_alive: number, stored_bytes: number, limit_bytes: number,
  *   resident_bytes: number, webhook_lag_ms: number, archive_lag_ms: number,
  *   active_conversations: number, passive_conversations: number,

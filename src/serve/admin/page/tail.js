@@ -18,7 +18,7 @@ const EVENTS_MAX = 200;
 const DRAW_MS = 250;
 const RETRY_MS = 2_000;
 /** @type {Record<string, string>} */
-const TONES = { delivered: "good", acknowledged: "good", refused: "bad", dropped: "bad", closed: "warning", gap: "warning" };
+const TONES = { delivered: "good", acknowledged: "good", rejected: "bad", dropped: "bad", closed: "warning", gap: "warning" };
 
 /** @type {import("./widgets.js").Column<TailEvent>[]} */
 const COLUMNS = [

@@ -144,11 +144,11 @@ pub(super) fn admit(
         Some(ChangeKind::Delete | ChangeKind::Cancel) => {}
         Some(ChangeKind::React | ChangeKind::Unreact) => {
             stored = reactions::accepted_reaction(replica, key, entry, change)?;
-            stream.admit_change(key, entry, change, &ctx.limits(key), ctx.config.shares)?;
+            stream.admit_change(key, entry, change, &ctx.limits(key), ctx.config.quotas)?;
         }
         _ => {
             replica.budget().check_fits(entry.charge_of(change))?;
-            stream.admit_change(key, entry, change, &ctx.limits(key), ctx.config.shares)?;
+            stream.admit_change(key, entry, change, &ctx.limits(key), ctx.config.quotas)?;
         }
     }
     Ok(stored.map(|change| ChangeTarget {

@@ -58,8 +58,8 @@ impl Command for MarkRead {
         Ok(0)
     }
 
-    fn committed(_: u8, copies: u8) -> u8 {
-        copies
+    fn committed(_: u8, replicas: u8) -> u8 {
+        replicas
     }
 }
 

@@ -308,7 +308,7 @@ pub fn trim(tx: &mut Transaction<'_>, key: &StreamKey) {
         replica,
         key,
         &limits,
-        tx.ctx.config.shares.inbox_percent,
+        tx.ctx.config.quotas.inbox_percent,
         tx.committed(),
     ));
 }

@@ -116,7 +116,7 @@ fn admit(
     if !members::meets_condition(replica, stream, || message.sender(), batch.condition) {
         return Err(Outcome::NotAllowed);
     }
-    tx.ctx.check_min_copies(listed)?;
+    tx.ctx.check_min_replicas(listed)?;
 
     let is_next = batch
         .previous
@@ -177,7 +177,7 @@ fn admit_message(
         message,
         key.is_room(),
         &tx.ctx.limits(key),
-        tx.ctx.config.shares,
+        tx.ctx.config.quotas,
     )?;
     // An uncommitted message must not be displaced, because even a connected reader has had no
     // chance to receive it.

@@ -321,7 +321,7 @@ impl Budget {
     ///
     /// # Errors
     ///
-    /// Returns [`Outcome::OverNodeShare`] or [`Outcome::NodeFull`] if pinned data leaves no space,
+    /// Returns [`Outcome::OverNodeQuota`] or [`Outcome::NodeFull`] if pinned data leaves no space,
     /// and [`Outcome::Busy`] if messages arrive faster than history is evicted. The sender's node
     /// retries after `Busy`.
     pub fn check_fits(&self, charge: (Author, usize)) -> Result<(), Outcome> {
@@ -354,12 +354,12 @@ impl Budget {
         };
         // Backends have no account. A user can always store at least one message.
         if exceeds(user.pinned, self.user_bytes_max.max(bytes)) {
-            return Err(Outcome::OverNodeShare);
+            return Err(Outcome::OverNodeQuota);
         }
         if author.is_anonymous()
             && exceeds(self.anonymous.load(Ordering::Relaxed), self.anonymous_max())
         {
-            return Err(Outcome::OverNodeShare);
+            return Err(Outcome::OverNodeQuota);
         }
         // A message that frees as much as it uses takes nothing from the backends' reserve.
         let mut pinned_max = if author == Author::BACKEND || bytes + ID_BYTES <= replaced {
@@ -393,7 +393,7 @@ impl Budget {
     ///
     /// # Errors
     ///
-    /// Returns [`Outcome::OverNodeShare`] or [`Outcome::NodeFull`] if the reserve is also
+    /// Returns [`Outcome::OverNodeQuota`] or [`Outcome::NodeFull`] if the reserve is also
     /// exhausted.
     pub(crate) fn check_tombstone_fits(&self, author: Author, bytes: usize) -> Result<(), Outcome> {
         let exceeds = |pinned: usize, max: usize| {
@@ -407,7 +407,7 @@ impl Budget {
             || (author.is_anonymous()
                 && exceeds(self.anonymous.load(Ordering::Relaxed), self.anonymous_max()))
         {
-            Err(Outcome::OverNodeShare)
+            Err(Outcome::OverNodeQuota)
         } else if self.usage().pinned + bytes > users_max {
             Err(Outcome::NodeFull)
         } else {
@@ -573,13 +573,13 @@ mod tests {
         store(author(1, 1));
         assert_eq!(
             budget.check_fits((author(1, 2), 10)),
-            Err(Outcome::OverNodeShare)
+            Err(Outcome::OverNodeQuota)
         );
         store(author(2, 3));
         assert_eq!(budget.check_fits((author(3, 4), 50)), Ok(()));
         assert_eq!(
             budget.check_fits((author(3, 4), 51)),
-            Err(Outcome::OverNodeShare)
+            Err(Outcome::OverNodeQuota)
         );
         assert_eq!(budget.check_fits((Author::user("alice"), 100)), Ok(()));
         budget.charge(author(1, 1), Usage::pinned(100), Usage::history(100));

@@ -138,7 +138,6 @@ impl Amount {
 pub enum WhenFull {
     /// The message is rejected with `inbox_full`.
     #[default]
-    #[serde(rename = "refuse")]
     Reject,
     /// The oldest unread messages are dropped.
     DropOldest,

@@ -30,7 +30,7 @@ use crate::model::version::Version;
     Deserialize,
     ToSchema,
 )]
-#[schema(as = Rights)]
+#[schema(as = Permissions)]
 pub enum Permissions {
     /// Can send, in addition to everything that [`Self::Read`] allows.
     #[default]

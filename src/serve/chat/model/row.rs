@@ -10,7 +10,7 @@
 //! that has since expired is reset. Those [about a room](Key::is_about_room) expire much earlier
 //! while no node is absent, and a deleted message's tombstone expires with the delete's ID.
 //!
-//! A removal succeeds once its tombstone is committed and on disk on `--min-copies` nodes. If it
+//! A removal succeeds once its tombstone is committed and on disk on `--min-replicas` nodes. If it
 //! has an `Idempotency-Key`, its ID is stored after its tombstones, so that any later owner
 //! recognizes a retry.
 //!

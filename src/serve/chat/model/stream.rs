@@ -4,7 +4,7 @@ use std::cell::OnceCell;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
-use ringpost_common::config::Shares;
+use ringpost_common::config::Quotas;
 use ringpost_common::error::Outcome;
 use ringpost_common::id::{StreamKey, UserId};
 use ringpost_replication::{Millis, Offset};
@@ -259,12 +259,12 @@ impl Stream {
         message: &Message,
         is_room: bool,
         limits: &StreamLimits,
-        shares: Shares,
+        quotas: Quotas,
     ) -> Result<Vec<Offset>, Outcome> {
         let all = self.unread();
         let ids = self.recent(None);
         let bytes = message.size();
-        let user_limits = limits.per_user(shares.inbox_percent);
+        let user_limits = limits.per_user(quotas.inbox_percent);
         let mut displaced = Vec::new();
         if user_limits.check_capacity(all, ids, bytes).is_ok() {
             // Fast path: the entire stream is within a single user's quota.
@@ -310,7 +310,7 @@ impl Stream {
                 .map_err(|room_outcome| rejection(room_outcome, Outcome::InboxFull))?;
         }
         // A full stream takes precedence over an exceeded quota.
-        own.map_err(|room_outcome| rejection(room_outcome, Outcome::OverInboxShare))?;
+        own.map_err(|room_outcome| rejection(room_outcome, Outcome::OverInboxQuota))?;
         Ok(displaced)
     }
 
@@ -324,7 +324,7 @@ impl Stream {
         target: &Entry,
         change: &Message,
         limits: &StreamLimits,
-        shares: Shares,
+        quotas: Quotas,
     ) -> Result<(), Outcome> {
         let is_unread = !key.is_room() && target.offset > self.read && !target.is_loaded();
         let author_of = |entry: &Entry| entry.author_as_of(Offset::MAX);
@@ -370,10 +370,10 @@ impl Stream {
         }) {
             return Err(rejection(Outcome::InboxFull));
         }
-        let user_limits = limits.per_user(shares.inbox_percent);
+        let user_limits = limits.per_user(quotas.inbox_percent);
         let ids = self.recent(Some(change.author));
         if !is_from_backend && !fits(&user_limits, ids, &|author| author == change.author) {
-            return Err(rejection(Outcome::OverInboxShare));
+            return Err(rejection(Outcome::OverInboxQuota));
         }
         Ok(())
     }

@@ -13,7 +13,7 @@ use ringpost_base::id::{Generation, NodeId};
 use ringpost_cluster::ring::view::MemberState::Alive;
 use ringpost_cluster::ring::view::{Member, MemberState, Standing, View};
 use ringpost_cluster::ring::{Partitions, Seed};
-use ringpost_common::config::{MinCopies, Shares};
+use ringpost_common::config::{MinReplicas, Quotas};
 use ringpost_common::id::{RoomName, UserId};
 use ringpost_common::metrics::counters::Counters;
 use ringpost_map::advertised::Storage;
@@ -94,7 +94,7 @@ struct World {
     now: Duration,
     view: View,
     map: PartitionMap,
-    has_majority: bool,
+    has_quorum: bool,
     is_cut_off: bool,
     placement: Placement,
     owners: Arc<Owners>,
@@ -115,7 +115,7 @@ impl World {
         Self {
             now: Duration::from_secs(1000),
             map: fixture::initialized(&view),
-            has_majority: true,
+            has_quorum: true,
             is_cut_off: false,
             placement: placement(&view),
             owners: Arc::new(Owners::new(view.partitions)),
@@ -126,7 +126,7 @@ impl World {
                 passivate_after_ms: 900_000,
                 archive_age_ms: None,
                 replication: ringpost_replication::Config {
-                    min_copies: MinCopies::Fixed(1),
+                    min_replicas: MinReplicas::Fixed(1),
                     repair_after_ms: Some(0),
                 },
                 inboxes: LIMITS,
@@ -140,7 +140,7 @@ impl World {
                 node_bytes_max: 1 << 20,
                 message_bytes_max: 64 * 1024,
                 open_bytes_max: 512 * 1024,
-                shares: Shares {
+                quotas: Quotas {
                     node_percent: 100,
                     inbox_percent: 100,
                 },
@@ -174,7 +174,7 @@ impl World {
                 now: self.now,
                 view: &self.view,
                 map: &self.map,
-                has_majority: self.has_majority,
+                has_quorum: self.has_quorum,
                 is_cut_off: self.is_cut_off,
                 placement: &self.placement,
                 owners: &self.owners,
@@ -192,7 +192,7 @@ impl World {
     /// Sets whether the node has been without a majority for a long time.
     fn set_cut_off(&mut self, is_cut_off: bool) {
         self.is_cut_off = is_cut_off;
-        self.has_majority = !is_cut_off;
+        self.has_quorum = !is_cut_off;
     }
 }
 
@@ -437,7 +437,7 @@ fn a_rejected_message_blocks_later_new_messages() {
         append(&["first", "large", "second", "old", "third"]),
         [
             Outcome::Done,
-            Outcome::OverNodeShare,
+            Outcome::OverNodeQuota,
             Outcome::OutOfOrder,
             Outcome::Repeated,
             Outcome::OutOfOrder,
@@ -493,7 +493,7 @@ fn backups_are_complete_only_with_a_quorum() {
     let mut world = World::new(&["n1"]);
     let mut store = world.store();
     assert_eq!(save(&mut store, &world), Ok(false));
-    world.has_majority = false;
+    world.has_quorum = false;
     assert_eq!(save(&mut store, &world), Err(Outcome::Busy));
     // A node that stays cut off may hold the last replica, so it returns what it has.
     world.set_cut_off(true);

@@ -45,7 +45,7 @@ pub trait Command: Rpc {
     /// retries after `Busy`, `NotOwner`, `Unreachable` and `Unknown`.
     fn execute(self, tx: &mut Transaction<'_>) -> Result<Self::Reply, Outcome>;
 
-    /// Finalizes the reply after the commit. `copies` is the number of replicas that store the
+    /// Finalizes the reply after the commit. `replicas` is the number of replicas that store the
     /// command's writes, or 1 if it wrote nothing.
     fn committed(reply: Self::Reply, _copies: u8) -> Self::Reply {
         reply
@@ -109,8 +109,9 @@ impl Reply {
         has_written: bool,
         follow_up: Option<FollowUp>,
     ) -> Self {
-        let finish =
-            move |copies| Payload::new(C::committed(reply, if has_written { copies } else { 1 }));
+        let finish = move |replicas| {
+            Payload::new(C::committed(reply, if has_written { replicas } else { 1 }))
+        };
         let finish = Box::new(finish);
         Self { finish, follow_up }
     }
@@ -123,10 +124,10 @@ impl Reply {
         }
     }
 
-    /// Returns the command's [`Rpc::Reply`], and the work that must precede sending it. `copies` is
+    /// Returns the command's [`Rpc::Reply`], and the work that must precede sending it. `replicas` is
     /// the number of replicas that took part in the commit.
-    pub fn finish(self, copies: u8) -> (Payload, Option<FollowUp>) {
-        ((self.finish)(copies), self.follow_up)
+    pub fn finish(self, replicas: u8) -> (Payload, Option<FollowUp>) {
+        ((self.finish)(replicas), self.follow_up)
     }
 }
 

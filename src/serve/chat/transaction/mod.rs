@@ -161,7 +161,7 @@ impl<'a> Transaction<'a> {
     /// - [`Outcome::TooMany`] if the stream already has [`Table::ROWS_MAX`] other rows.
     /// - [`Outcome::NoMember`] if the stream is a room, but not a conversation.
     /// - [`Outcome::NotAllowed`] if the stream is the inbox of an anonymous client.
-    /// - [`Outcome::OverNodeShare`] or [`Outcome::NodeFull`] if the user or node is out of memory.
+    /// - [`Outcome::OverNodeQuota`] or [`Outcome::NodeFull`] if the user or node is out of memory.
     pub fn put<T: Table>(
         &mut self,
         stream: &StreamKey,
@@ -322,7 +322,7 @@ impl<'a> Transaction<'a> {
         Ok(reply)
     }
 
-    /// Holds back the reply until the partition is on `--min-copies` disks, regardless of `--sync`.
+    /// Holds back the reply until the partition is on `--min-replicas` disks, regardless of `--sync`.
     /// Removals need this, because a crash must not resurrect removed data.
     pub fn require_sync(&mut self) {
         self.needs_sync = true;

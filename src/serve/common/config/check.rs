@@ -12,7 +12,7 @@ use ringpost_base::config::check::{
 use ringpost_base::config::values::duration_text;
 
 use super::{
-    ArchiveConfig, Config, DEFAULTS, InboxConfig, MinCopies, PostgresConfig, Redirect,
+    ArchiveConfig, Config, DEFAULTS, InboxConfig, MinReplicas, PostgresConfig, Redirect,
     UserAuthConfig,
 };
 
@@ -40,7 +40,7 @@ impl Config {
         let limits = &self.limits;
         let inbox = &self.inbox;
         let room = &self.room;
-        let shares = inbox.shares;
+        let quotas = inbox.quotas;
         if !(256..=16_384).contains(&self.partitions) || !self.partitions.is_power_of_two() {
             let reason = "it must be a power of two from 256 to 16384";
             return reject("partitions", self.partitions, reason);
@@ -51,8 +51,8 @@ impl Config {
         for (key, value, min, max) in [
             ("min-members", self.min_members.into(), 1, 1024),
             ("replicas", self.replicas.into(), 1, replicas_max),
-            ("max-feed-share", self.webhook.feed_share.into(), 1, 100),
-            ("max-user-inbox-share", shares.inbox_percent.into(), 1, 100),
+            ("max-feed-quota", self.webhook.feed_quota.into(), 1, 100),
+            ("max-user-inbox-quota", quotas.inbox_percent.into(), 1, 100),
             // An entire inbox or room must fit in one message to another node.
             ("max-inbox-bytes", inbox.bytes_max, 1, bytes_max),
             ("max-room-bytes", room.bytes_max, 0, bytes_max),
@@ -74,9 +74,9 @@ impl Config {
         ] {
             bounded(key, value, min..=max, format!("{min} to {max}"))?;
         }
-        if let MinCopies::Fixed(copies) = self.min_copies {
+        if let MinReplicas::Fixed(count) = self.min_replicas {
             let expected = format!("auto, or 1 to --replicas, {}", self.replicas);
-            bounded("min-copies", copies, 1..=self.replicas, expected)?;
+            bounded("min-replicas", count, 1..=self.replicas, expected)?;
         }
         let events_min = usize::from(self.webhook.url.is_some());
         for (key, value, min) in [

@@ -37,14 +37,14 @@ const NOTES: &[(&str, &str)] = &[
     ),
     (
         "handshake_timeout",
-        "Slower connections are dropped and counted in `ringpost_handshakes_refused_total`. The \
+        "Slower connections are dropped and counted in `ringpost_handshakes_rejected_total`. The \
          timeout also limits how long a client waits for its `welcome` before it is closed with \
          1013. A connection that has become neither a WebSocket nor an HTTP stream after six times \
          this period is closed.",
     ),
     (
         "max_header_bytes",
-        "Larger requests are rejected with 431 and counted in `ringpost_handshakes_refused_total`.",
+        "Larger requests are rejected with 431 and counted in `ringpost_handshakes_rejected_total`.",
     ),
     (
         "max_connections",

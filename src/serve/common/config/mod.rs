@@ -22,7 +22,7 @@ use ringpost_base::config::{configure_flags, defaults, memory, parse_duration};
 use ringpost_base::id::{NodeId, ZoneName};
 use ringpost_cluster::ring::Partitions;
 
-use self::values::{min_copies, sync};
+use self::values::{min_replicas, sync};
 
 mod check;
 mod help;
@@ -35,7 +35,7 @@ pub use ringpost_base::config::{
     ConfigError, ConnectionLimits, GossipConfig, NodeConfig, PeerAuthConfig,
 };
 
-pub use self::values::{DiskSync, MinCopies, WebhookEvent};
+pub use self::values::{DiskSync, MinReplicas, WebhookEvent};
 
 /// The warning to log if `--anonymous` is set but no access rule grants anything to `public`.
 #[doc(hidden)]
@@ -208,10 +208,10 @@ pub struct Config {
     ///
     /// A node that cannot reach enough peers is not ready, and sends through it fail with
     /// `unreachable`. With a value of 1, an owner accepts messages even if no follower is
-    /// available, and receipts report `"copies":1`.
-    #[arg(value_name = "N", value_parser = min_copies, default_value = "auto",
+    /// available, and receipts report `"replicas":1`.
+    #[arg(value_name = "N", value_parser = min_replicas, default_value = "auto",
           help_heading = STORAGE)]
-    pub min_copies: MinCopies,
+    pub min_replicas: MinReplicas,
 
     /// How long a node can be down before it is removed from the cluster (1s-365d).
     /// Default: 30d, or 5m for a node without a data directory
@@ -520,7 +520,7 @@ pub struct InboxConfig {
 
     /// Per-user quotas within these limits.
     #[command(flatten)]
-    pub shares: Shares,
+    pub quotas: Quotas,
 }
 
 impl InboxConfig {
@@ -533,7 +533,7 @@ impl InboxConfig {
 
 /// Per-user quotas, as percentages (1-100) of the limits in [`InboxConfig`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Args)]
-pub struct Shares {
+pub struct Quotas {
     /// Percentage of the node's memory budget that one user's messages can occupy. Backends have no
     /// quota. Only tests change it.
     #[doc(hidden)]
@@ -544,11 +544,11 @@ pub struct Shares {
     ///
     /// Applies to `--max-inbox-messages`, `--max-inbox-bytes`, `--max-dedupe-ids` and
     /// `--max-room-dedupe-ids`, but always allows at least 20 messages and 64 KiB. Sends over the
-    /// quota fail with `inbox_full` and are counted in `ringpost_messages_over_share_total`.
+    /// quota fail with `inbox_full` and are counted in `ringpost_messages_over_quota_total`.
     ///
     /// When the history of a room or inbox is full, messages from users over the quota are dropped
     /// first.
-    #[arg(id = "max_user_inbox_share", value_name = "PERCENT", value_parser = number::<u8>,
+    #[arg(id = "max_user_inbox_quota", value_name = "PERCENT", value_parser = number::<u8>,
           default_value_t = 50)]
     pub inbox_percent: u8,
 }
@@ -559,7 +559,7 @@ pub struct Shares {
 pub struct RoomConfig {
     /// Maximum number of messages retained per room. Default: 1000
     ///
-    /// The oldest messages are dropped, starting with those of users over `--max-user-inbox-share`.
+    /// The oldest messages are dropped, starting with those of users over `--max-user-inbox-quota`.
     /// A streamed message's age is measured from its completion. Messages are dropped in batches,
     /// so a room can exceed the limit by 1/64.
     #[arg(id = "max_room_messages", value_name = "N", value_parser = number::<usize>,
@@ -613,7 +613,7 @@ pub struct RoomConfig {
     pub per_user_max: usize,
 
     /// Maximum number of (session, conversation) pairs on this node, of which one user can have
-    /// [`Shares::node_percent`]. Only tests change it.
+    /// [`Quotas::node_percent`]. Only tests change it.
     #[doc(hidden)]
     #[arg(skip = 4_000_000_usize)]
     pub member_listeners_max: usize,
@@ -685,9 +685,9 @@ pub struct WebhookConfig {
     /// Beyond this limit, the node drops the oldest events of the sender with the largest backlog
     /// and reports a gap. Removal events are never dropped. Neither is conversation data that is
     /// waiting for the archive: its senders get a retryable error instead.
-    #[arg(id = "max_feed_share", value_name = "PERCENT", value_parser = number::<u8>,
+    #[arg(id = "max_feed_quota", value_name = "PERCENT", value_parser = number::<u8>,
           default_value_t = 25)]
-    pub feed_share: u8,
+    pub feed_quota: u8,
 
     /// Maximum total size of queued webhook events that are not part of the event feed.
     /// Default: 67108864
@@ -782,7 +782,7 @@ pub struct Limits {
     /// Maximum size that appends can grow an open message to (at most 4194304). Default: 524288
     ///
     /// The text or parts are measured as UTF-8, regardless of how they were escaped. An append
-    /// beyond the limit fails with `too_large` and is counted in `ringpost_changes_refused_total`.
+    /// beyond the limit fails with `too_large` and is counted in `ringpost_changes_rejected_total`.
     /// Clients must accept frames of this size, plus any escapes that JSON requires.
     #[arg(id = "max_open_message_bytes", value_name = "BYTES", value_parser = number::<usize>,
           default_value_t = 512 * 1024)]
@@ -823,10 +823,10 @@ pub struct Limits {
           default_value_t = 100)]
     pub sessions_per_user_max: usize,
 
-    /// What to do when a user has too many sessions: `refuse-newest` or `replace-oldest`.
-    /// Default: refuse-newest
+    /// What to do when a user has too many sessions: `reject-newest` or `replace-oldest`.
+    /// Default: reject-newest
     ///
-    /// `refuse-newest` closes the new session with 4509 (`ringpost_sessions_over_limit_total`).
+    /// `reject-newest` closes the new session with 4509 (`ringpost_sessions_over_limit_total`).
     /// `replace-oldest` closes the oldest one with 4511 (`ringpost_sessions_replaced_total`).
     #[arg(value_name = "WHAT", value_enum, default_value_t)]
     pub at_session_limit: AtSessionLimit,
@@ -927,7 +927,7 @@ pub enum Redirect {
 pub enum AtSessionLimit {
     /// Close the new session with 4509.
     #[default]
-    RefuseNewest,
+    RejectNewest,
     /// Close the oldest session with 4511.
     ReplaceOldest,
 }

@@ -17,14 +17,14 @@ pub enum DiskSync {
 
 /// The minimum number of replicas that must store a message before it is accepted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum MinCopies {
+pub enum MinReplicas {
     /// Two in a cluster of three or more nodes, and one otherwise.
     Auto,
     /// A fixed number, regardless of the cluster's size.
     Fixed(u8),
 }
 
-impl MinCopies {
+impl MinReplicas {
     /// Returns the effective minimum for a cluster of `known` members (live or absent) with a
     /// replication factor of `replicas`.
     pub fn effective(self, known: usize, replicas: usize) -> usize {
@@ -32,7 +32,7 @@ impl MinCopies {
             // In a two-node cluster, there is no spare node to replace a missing replica.
             Self::Auto if known < 3 => 1,
             Self::Auto => replicas.min(2),
-            Self::Fixed(copies) => copies.into(),
+            Self::Fixed(count) => count.into(),
         }
     }
 }
@@ -108,11 +108,11 @@ pub(super) fn sync(text: &str) -> Result<DiskSync, &'static str> {
     }
 }
 
-/// Parses `--min-copies`: `auto` or a number.
-pub(super) fn min_copies(text: &str) -> Result<MinCopies, &'static str> {
+/// Parses `--min-replicas`: `auto` or a number.
+pub(super) fn min_replicas(text: &str) -> Result<MinReplicas, &'static str> {
     match text.parse() {
-        _ if text == "auto" => Ok(MinCopies::Auto),
-        Ok(copies) => Ok(MinCopies::Fixed(copies)),
+        _ if text == "auto" => Ok(MinReplicas::Auto),
+        Ok(count) => Ok(MinReplicas::Fixed(count)),
         Err(_) => Err("it must be auto, or a number from 1 to --replicas"),
     }
 }

@@ -43,7 +43,7 @@ counters! {
     redirects,
     /// Total number of handshakes rejected for any reason, whether with an HTTP status or in
     /// `frame` mode, including sessions rejected after the handshake.
-    handshakes_refused,
+    handshakes_rejected,
     /// Total number of open sessions redirected because of a ring change or a drain, or asked to
     /// reconnect because another node has fewer.
     moves,
@@ -88,13 +88,13 @@ counters! {
     /// Total number of messages accepted, meaning stored by all replicas.
     accepted,
     /// Total number of duplicates of previously accepted messages.
-    repeats,
+    duplicates,
     /// Total number of edits, deletes, appends and cancellations accepted. These also count as
     /// accepted messages.
     changes,
     /// Total number of changes rejected because the message was not found, was not open, or would
     /// have become too large.
-    changes_refused,
+    changes_rejected,
     /// Total number of open messages that timed out, because they received no append within
     /// `timeout_s` or may have lost one.
     open_messages_cancelled,
@@ -103,7 +103,7 @@ counters! {
     messages_inbox_full,
     /// Total number of messages rejected because the sender had used up its quota of the
     /// recipient's inbox or of the node's memory.
-    messages_over_share,
+    messages_over_quota,
     /// Total number of messages rejected because the room had received too many within the
     /// deduplication window.
     messages_over_room_rate,
@@ -123,7 +123,7 @@ counters! {
     /// Total number of sessions disconnected by a backend.
     disconnected,
     /// Total number of session commands evicted from the full backlog kept for unreachable nodes.
-    missed_orders_evicted,
+    missed_session_commands_evicted,
     /// Total number of sessions rejected because the user had too many sessions or conversations,
     /// or the node had too many anonymous clients or member listeners.
     sessions_over_limit,
@@ -132,7 +132,7 @@ counters! {
     /// Total number of sessions closed because this node lost its quorum.
     sessions_cut_off,
     /// Total number of replicas replaced because they did not acknowledge writes in time.
-    holders_passed_over,
+    replicas_passed_over,
     /// Total number of bytes fetched from other nodes to create or catch up replicas.
     fetched_bytes,
     /// Total number of partition transfers aborted because the source sent nothing for 10 s.
@@ -180,7 +180,7 @@ counters! {
     sends_paused,
     /// Total number of times that reading from a session was paused because its user was over the
     /// CPU budget.
-    reads_put_off,
+    reads_paused,
     /// Total number of sessions closed because the client read too slowly.
     slow_readers,
     /// Total number of transient messages dropped for slow clients, counted per session.
@@ -202,7 +202,7 @@ counters! {
     network_stalls,
     /// Total number of times that the process, or the threads that serve the admin port, paused for
     /// at least 2 s.
-    standstills,
+    process_pauses,
     /// Total number of handshakes and lookups rejected because of a missing or invalid token or
     /// ticket.
     unauthorized,
@@ -213,7 +213,7 @@ counters! {
     unfinished_evicted,
     /// Total number of PROXY protocol headers rejected for being malformed, too slow or from an
     /// untrusted address.
-    proxy_headers_refused,
+    proxy_headers_rejected,
     /// Total number of requests fully or partially rejected for lack of permission.
     not_allowed,
     /// Total number of membership requests rejected by a limit on members, rooms, memory or
@@ -232,9 +232,9 @@ counters! {
     /// respond.
     rooms_unavailable,
     /// Total number of callbacks to `--access-url` that did not receive a valid response in time.
-    access_unanswered,
+    callbacks_failed,
     /// Total number of messages and edits rejected by a moderation callback.
-    moderation_refused,
+    moderation_rejected,
     /// Total number of messages and edits whose body was replaced by a moderation callback.
     moderation_replaced,
     /// Total number of room and presence subscriptions ended because the backend did not renew the
@@ -273,13 +273,13 @@ counters! {
     archive_written,
     /// Total number of archive reads that failed or timed out, for pages, changes, room lists and
     /// activations.
-    archive_unanswered,
+    archive_reads_failed,
     /// Total number of page requests, changes and room lists denied access to the archive because
     /// the user had too many reads in progress.
-    archive_over_share,
+    archive_over_quota,
     /// Total number of times that the archive was found to have been rolled back, as after a
     /// database failover, or to have had its table replaced.
-    archive_setbacks,
+    archive_rollbacks,
     /// Total number of attempts to write to a conversation that had to wait, because too much
     /// data is waiting to be archived.
     archive_backlog_waits,
@@ -309,7 +309,7 @@ impl Counters {
         }
         let codes = ErrorCode::value_variants().iter();
         exposition.counters(
-            "ringpost_refusals",
+            "ringpost_rejections",
             "Total number of failed client requests and backend messages, by error code.",
             codes.map(|&code| (("code", code.as_str()), self.rejections(code).get())),
         );

@@ -66,7 +66,6 @@ struct Counts {
     /// buckets can be summed across nodes.
     latency: BTreeMap<usize, u64>,
     /// The number of failed requests, keyed by error code.
-    #[serde(rename = "refusals")]
     rejections: BTreeMap<&'static str, u64>,
 }
 
@@ -131,7 +130,7 @@ impl Counts {
     fn read(metrics: &Exposition) -> Self {
         let count = |name| round_to_u64(metrics.value(name));
         let latency = metrics.buckets("ringpost_receipt_seconds", None);
-        let rejections = metrics.values("ringpost_refusals_total");
+        let rejections = metrics.values("ringpost_rejections_total");
         let rejections = rejections.map(|(code, count)| (code, round_to_u64(count)));
         Self {
             received: count("ringpost_messages_in_total")

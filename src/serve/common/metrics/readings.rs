@@ -21,7 +21,7 @@ readings! {
         gauge streams_owned: usize,
         /// Number of tombstones on this node, including replicas. A room's tombstones are kept for
         /// `--dedupe-window` while no node is absent, and others for `--max-absence`.
-        gauge removal_marks: usize,
+        gauge tombstones: usize,
         /// Number of conversations that this node owns and has in memory.
         gauge conversations_active: usize,
         /// Number of conversations that this node owns and that are stored only in the archive.
@@ -33,8 +33,8 @@ readings! {
         gauge inbox_limit_bytes: usize,
         /// Portion of `ringpost_inbox_bytes` that is pinned and cannot be evicted, such as unread
         /// messages and deduplication IDs.
-        gauge promised_bytes: usize,
-        /// Portion of `ringpost_promised_bytes` used by pending events in the event feed.
+        gauge pinned_bytes: usize,
+        /// Portion of `ringpost_pinned_bytes` used by pending events in the event feed.
         gauge feed_bytes: usize,
         /// Age in seconds of the oldest event on this node that is waiting for the webhook.
         gauge feed_lag_seconds: Duration,
@@ -60,15 +60,15 @@ readings! {
         gauge members_draining: usize,
         /// Number of live members that are slow or flapping. They own no partitions as long as
         /// enough other members are stable.
-        gauge members_unsteady: usize,
+        gauge members_slow_or_flapping: usize,
         /// Number of members that are down but have not yet been removed by `--max-absence`.
         gauge members_absent: usize,
         /// Number of replicas currently required to accept a message: the effective value of
-        /// `--min-copies`.
-        gauge min_copies: usize,
+        /// `--min-replicas`.
+        gauge min_replicas: usize,
         /// Whether this node holds a lease (1 or 0). The coordinator grants leases only while it
         /// has a quorum.
-        gauge has_majority: bool,
+        gauge has_quorum: bool,
         /// Number of peers rejected in the last 30 seconds because of a cluster ID mismatch or a
         /// forced removal.
         gauge cluster_conflicts: usize,
@@ -93,6 +93,6 @@ readings! {
         /// Number of requests queued for peers.
         gauge link_waiting: usize,
         /// Number of messages sent to peers that are awaiting a response.
-        gauge link_unanswered: usize,
+        gauge link_awaiting_response: usize,
     }
 }

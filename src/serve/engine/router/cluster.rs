@@ -26,7 +26,7 @@ use ringpost_base::id::NodeId;
 use ringpost_base::util::lock::locked;
 use ringpost_cluster::ring::Digest;
 use ringpost_cluster::ring::view::{Member, MemberState, View};
-use ringpost_common::config::MinCopies;
+use ringpost_common::config::MinReplicas;
 use ringpost_common::error::Outcome;
 use ringpost_common::metrics::counters::Counters;
 use ringpost_common::rpc::Rpc;
@@ -82,7 +82,7 @@ pub struct Cluster {
 
 #[derive(Debug, Clone, Copy)]
 struct ClusterSettings {
-    min_copies: MinCopies,
+    min_replicas: MinReplicas,
     request_timeout: Duration,
     peer_window: usize,
     peer_queue_bytes_max: usize,
@@ -110,7 +110,7 @@ impl Cluster {
             me: view.me.clone(),
             peer_filter: Mutex::new(PeerFilter::new(config.node.data_dir.is_some())),
             settings: ClusterSettings {
-                min_copies: config.streams.replication.min_copies,
+                min_replicas: config.streams.replication.min_replicas,
                 request_timeout: limits.request_timeout,
                 peer_window: limits.peer_window,
                 peer_queue_bytes_max: limits.peer_queue_bytes_max,
@@ -206,13 +206,13 @@ impl Cluster {
         apply: impl FnOnce(&Topology),
     ) -> Arc<Topology> {
         self.changes_in_progress.fetch_add(1, Ordering::AcqRel);
-        let min_copies_before = self.min_copies();
+        let min_replicas_before = self.min_replicas();
         let old = self.topology.swap(Arc::clone(new));
-        let min_copies = self.min_copies();
-        if min_copies != min_copies_before {
+        let min_replicas = self.min_replicas();
+        if min_replicas != min_replicas_before {
             let members = new.placement.staying;
             let absent = new.placement.absent;
-            tracing::info!(node = %self.me, min_copies, members, absent, "the effective value of --min-copies auto changed");
+            tracing::info!(node = %self.me, min_replicas, members, absent, "the effective value of --min-replicas auto changed");
         }
         apply(&old);
         self.changes_in_progress.fetch_sub(1, Ordering::AcqRel);
@@ -276,7 +276,7 @@ impl Cluster {
             let member = member.filter(|member| member.generation == peer.generation);
             member.is_some_and(|member| member.state != MemberState::Down || member.leaving)
         };
-        locked(&self.lost_nodes).take_dead(now, !self.has_majority(), is_refuted)
+        locked(&self.lost_nodes).take_dead(now, !self.has_quorum(), is_refuted)
     }
 
     /// Records that `peer` sent requests.
@@ -293,9 +293,7 @@ impl Cluster {
 
     /// Returns whether this node has a quorum, and no cleanup or report is waiting for a tick.
     pub(super) fn is_idle(&self) -> bool {
-        self.has_majority()
-            && !self.saw_down_node.load(Ordering::Relaxed)
-            && self.reports.are_sent()
+        self.has_quorum() && !self.saw_down_node.load(Ordering::Relaxed) && self.reports.are_sent()
     }
 
     /// Returns the sorted IDs of all live members, including this node.
@@ -417,19 +415,19 @@ impl Cluster {
     }
 
     /// Returns the number of replicas currently required to accept a message.
-    pub fn min_copies(&self) -> usize {
+    pub fn min_replicas(&self) -> usize {
         self.topology()
             .placement
-            .min_copies(self.settings.min_copies)
+            .min_replicas(self.settings.min_replicas)
     }
 
-    /// Returns whether enough members are up to satisfy `--min-copies`.
-    pub(crate) fn has_min_copies(&self) -> bool {
+    /// Returns whether enough members are up to satisfy `--min-replicas`.
+    pub(crate) fn has_min_replicas(&self) -> bool {
         let placement = &self.topology().placement;
-        placement.absent == 0 || placement.live() >= self.min_copies()
+        placement.absent == 0 || placement.live() >= self.min_replicas()
     }
 
-    /// Returns whether the remaining members could satisfy `--min-copies` without this node.
+    /// Returns whether the remaining members could satisfy `--min-replicas` without this node.
     pub fn others_can_store(&self) -> bool {
         let topology = self.topology();
         let others = topology
@@ -437,21 +435,21 @@ impl Cluster {
             .members
             .iter()
             .filter(|member| member.id != self.me);
-        others.filter(|member| member.can_own()).count() >= self.min_copies()
+        others.filter(|member| member.can_own()).count() >= self.min_replicas()
     }
 
     // ---- Quorum and the partition map -----------------------------------------------------------
 
     /// Returns whether this node has a quorum: it has joined the map, holds a lease, and sees a
     /// majority of the voters.
-    pub fn has_majority(&self) -> bool {
-        self.has_majority_in(&self.topology(), self.clock.since_start())
+    pub fn has_quorum(&self) -> bool {
+        self.has_quorum_in(&self.topology(), self.clock.since_start())
     }
 
-    /// Like [`Self::has_majority`], for callers that already have the topology and the time.
-    pub(super) fn has_majority_in(&self, topology: &Topology, now: Duration) -> bool {
+    /// Like [`Self::has_quorum`], for callers that already have the topology and the time.
+    pub(super) fn has_quorum_in(&self, topology: &Topology, now: Duration) -> bool {
         topology.map_state.incarnation.is_some()
-            && topology.placement.sees_majority
+            && topology.placement.sees_quorum
             && self.majority.has_lease(now)
     }
 
@@ -461,12 +459,12 @@ impl Cluster {
     }
 
     /// Samples the quorum status and logs transitions. Returns `true` if it changed.
-    pub(super) fn observe_majority(&self) -> bool {
+    pub(super) fn observe_quorum(&self) -> bool {
         let was_cut_off = self.is_cut_off();
         let was_reached = self.majority.was_ever_reached();
         let has_changed = self
             .majority
-            .observe(self.clock.since_start(), self.has_majority());
+            .observe(self.clock.since_start(), self.has_quorum());
         let voters = &self.topology().map_state.voters;
         match (was_cut_off, self.is_cut_off()) {
             // A draining node resigns as a voter deliberately.
@@ -502,7 +500,7 @@ impl Cluster {
     /// Returns the live peers that route by a newer owner table, newest first. The list is empty
     /// while this node has a quorum, because Raft then delivers the map.
     pub(super) fn peers_ahead(&self, topology: &Topology) -> Vec<NodeId> {
-        if self.has_majority() {
+        if self.has_quorum() {
             return Vec::new();
         }
         let mut peers = self.reports.ahead_of(topology.routing().owners);
@@ -611,7 +609,9 @@ impl Cluster {
         let mut replay = order.clone();
         replay.sessions.started_by_ms = Some(self.clock.unix_ms());
         let evicted = missed.push(self.clock.since_start(), replay);
-        self.counters.missed_orders_evicted.inc_by(evicted);
+        self.counters
+            .missed_session_commands_evicted
+            .inc_by(evicted);
         true
     }
 

@@ -59,7 +59,7 @@ impl RouterConfig {
         };
         let streams = PartitionConfig {
             replication: ringpost_replication::Config {
-                min_copies: config.min_copies,
+                min_replicas: config.min_replicas,
                 repair_after_ms: config.repair_after.map(millis),
             },
             inboxes: StreamLimits {
@@ -86,12 +86,12 @@ impl RouterConfig {
             node_bytes_max: inbox.node_bytes_max,
             message_bytes_max: config.limits.message_bytes_max,
             open_bytes_max: config.limits.open_bytes_max,
-            shares: inbox.shares,
+            quotas: inbox.quotas,
             passivate_after_ms: millis(config.archive.passivate_after),
             archive_age_ms: config.archive.age_max.map(millis),
             feed: FeedConfig {
                 filter: FeedFilter::new(events, config.archive.enabled),
-                bytes_max: percent_of(inbox.node_bytes_max, webhook.feed_share),
+                bytes_max: percent_of(inbox.node_bytes_max, webhook.feed_quota),
                 unread_after_ms: millis(webhook.unread_after),
             },
         };

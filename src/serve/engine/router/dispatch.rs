@@ -236,7 +236,7 @@ impl Router {
         ));
         let budget = Arc::new(Budget::new(
             streams.node_bytes_max,
-            streams.shares.node_percent,
+            streams.quotas.node_percent,
         ));
         let limits = NodeLimits {
             memory: Arc::clone(&budget),
@@ -330,7 +330,7 @@ impl Router {
         (self, requests)
     }
 
-    /// Enables journaling of all changes. `copies` holds the replicas recovered from the previous
+    /// Enables journaling of all changes. `replicas` holds the replicas recovered from the previous
     /// run.
     #[must_use]
     pub fn with_journal(
@@ -1755,7 +1755,7 @@ impl Router {
     pub fn apply_map_state(&self, map_state: MapState) {
         if let Some(new) = self.cluster.with_map_state(map_state) {
             self.change_topology(&new);
-        } else if self.observe_majority() {
+        } else if self.observe_quorum() {
             self.update_shards(true);
         }
     }
@@ -1767,7 +1767,7 @@ impl Router {
             // Most views differ only in which members are suspected, which does not affect shards.
             let is_same =
                 new.placement == old.placement && new.view.ring.digest == old.view.ring.digest;
-            if self.observe_majority() || !is_same {
+            if self.observe_quorum() || !is_same {
                 self.update_shards(true);
             } else if !Arc::ptr_eq(&new.map_state.map, &old.map_state.map) {
                 // Leave re-registering readers to the next tick. It scans all sessions, and map
@@ -1783,8 +1783,8 @@ impl Router {
 
     /// Samples the quorum status, and closes sessions if it has been lost for too long. Returns
     /// `true` if the status changed.
-    fn observe_majority(&self) -> bool {
-        let has_changed = self.cluster.observe_majority();
+    fn observe_quorum(&self) -> bool {
+        let has_changed = self.cluster.observe_quorum();
         let open = || {
             self.sessions_by_shard()
                 .flatten()
@@ -1816,7 +1816,7 @@ impl Router {
         // we consider down may have left registrations behind.
         let saw_down_node =
             ticks.is_multiple_of(DOWN_NODE_TICKS) && self.cluster.take_saw_down_node();
-        if self.observe_majority() || saw_down_node {
+        if self.observe_quorum() || saw_down_node {
             self.update_shards(true);
         }
         self.sync_owners();
@@ -2019,7 +2019,7 @@ impl Router {
         // before and after counting.
         let topology = Arc::clone(&self.topology());
         let mut all =
-            Shortfall::new(self.cluster.has_majority() && self.cluster.is_applied(&topology));
+            Shortfall::new(self.cluster.has_quorum() && self.cluster.is_applied(&topology));
         for shard in self
             .shards
             .each()
@@ -2211,13 +2211,13 @@ impl Router {
         let topology = self.topology();
         let access = self.config.access.load();
         let now = self.since_start();
-        let has_majority = self.cluster.has_majority_in(&topology, now);
+        let has_quorum = self.cluster.has_quorum_in(&topology, now);
         let cluster = ringpost_replication::Context {
             now,
             view: &topology.view,
             map: &topology.map_state.map,
-            has_majority,
-            is_cut_off: !has_majority && self.cluster.is_cut_off(),
+            has_quorum,
+            is_cut_off: !has_quorum && self.cluster.is_cut_off(),
             placement: &topology.placement,
             owners: &topology.owners,
             replication: &self.config.streams.replication,
@@ -2318,7 +2318,7 @@ impl Router {
                     self.counters.feed_dropped.inc_by(count as u64);
                     if locked(&self.feed_warnings).allow().is_some() {
                         tracing::warn!(node = %self.me(), ?consumer, ?stream, count, dropped = self.counters.feed_dropped.get(),
-                            "dropping feed events: they exceed --max-feed-share, or their consumer is not accepting them");
+                            "dropping feed events: they exceed --max-feed-quota, or their consumer is not accepting them");
                     }
                 }
                 // We cannot wait for space in the queue under the lock.

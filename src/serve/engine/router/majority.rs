@@ -48,15 +48,15 @@ impl Majority {
     }
 
     /// Records whether the node currently has a quorum. Returns `true` if that changed.
-    pub fn observe(&self, now: Duration, has_majority: bool) -> bool {
+    pub fn observe(&self, now: Duration, has_quorum: bool) -> bool {
         let mut cut_off_at = locked(&self.cut_off_at);
         let was_reached = cut_off_at.is_none();
-        *cut_off_at = (!has_majority).then(|| cut_off_at.unwrap_or(now + CUT_OFF_AFTER));
+        *cut_off_at = (!has_quorum).then(|| cut_off_at.unwrap_or(now + CUT_OFF_AFTER));
         self.is_cut_off
             .store(cut_off_at.is_some_and(|at| now >= at), Ordering::Relaxed);
         self.was_ever_reached
-            .fetch_or(has_majority, Ordering::Relaxed);
-        was_reached != has_majority
+            .fetch_or(has_quorum, Ordering::Relaxed);
+        was_reached != has_quorum
     }
 
     /// Returns whether the node has ever had a quorum.
@@ -103,7 +103,7 @@ mod tests {
     fn only_sustained_quorum_loss_cuts_a_node_off() {
         let majority = Majority::new(START);
         let mut now = START;
-        for (later, has_majority, has_changed, is_cut_off) in [
+        for (later, has_quorum, has_changed, is_cut_off) in [
             (MOMENT, true, true, false),
             (MOMENT, true, false, false),
             (MOMENT, false, true, false),
@@ -115,7 +115,7 @@ mod tests {
             (MOMENT, true, true, false),
         ] {
             now += later;
-            assert_eq!(majority.observe(now, has_majority), has_changed, "{now:?}");
+            assert_eq!(majority.observe(now, has_quorum), has_changed, "{now:?}");
             assert_eq!(majority.is_cut_off(), is_cut_off, "{now:?}");
         }
     }

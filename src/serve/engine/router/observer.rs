@@ -144,7 +144,7 @@ impl Observer {
         for message in messages {
             let observation = message.with_rejection(code, why);
             self.report(ActivityKind::Rejected, &observation);
-            tracing::debug!(target: "ringpost::refusals", node = %self.node, user = observation.user.map(UserId::as_str),
+            tracing::debug!(target: "ringpost::rejections", node = %self.node, user = observation.user.map(UserId::as_str),
                 from = observation.from, to = observation.to.map(StreamKey::full_name), id = observation.id, %code, why,
                 "a message or request failed");
             (last, count) = (Some(observation), count + 1);
@@ -263,13 +263,16 @@ impl Observer {
             Receipt::Failed { code, message, .. } => {
                 self.all_rejected(messages, *code, message);
             }
-            Receipt::Accepted { copies, duplicate } if self.is_tailed() => {
+            Receipt::Accepted {
+                replicas,
+                duplicate,
+            } if self.is_tailed() => {
                 let duplicate_note = if *duplicate {
                     "; its id was used before, so it is not delivered again"
                 } else {
                     ""
                 };
-                let detail = format!("copies: {copies}{duplicate_note}");
+                let detail = format!("replicas: {replicas}{duplicate_note}");
                 let detail = Some(detail.as_str());
                 messages.for_each(|message| {
                     self.report(ActivityKind::Accepted, &Observation { detail, ..message });

@@ -44,7 +44,7 @@ impl OwnerSync {
         let topology = cluster.topology();
         let current = topology.routing().owners;
         let mut pending = locked(&self.pending);
-        if cluster.has_majority() {
+        if cluster.has_quorum() {
             *pending = None;
             // With a quorum, Raft delivers the map, and we drop a fetched table once the map
             // catches up. That never happens if the table came from a different map, so drop it

@@ -86,7 +86,7 @@ impl PauseDetector {
     /// is due.
     pub fn beat(&self) -> Duration {
         if let Some(time) = self.record_beat() {
-            self.counters.standstills.inc();
+            self.counters.process_pauses.inc();
             tracing::warn!(node = %self.me, ?time,
                 "this node was paused: rejecting the changes that backends requested in the meantime");
         }

@@ -196,7 +196,7 @@ impl ReceiptSender {
             ..
         } = receipts;
         let first = &messages[0];
-        if outcome == Outcome::OverNodeShare
+        if outcome == Outcome::OverNodeQuota
             && let Some(count) = locked(&self.quota_warnings).allow()
         {
             tracing::warn!(node = %self.me, user = %Quoted::new(first.message.from()),

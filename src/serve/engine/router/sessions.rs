@@ -103,7 +103,7 @@ impl Sessions {
             return Ok(session);
         };
         counters.sessions_over_limit.inc();
-        counters.handshakes_refused.inc();
+        counters.handshakes_rejected.inc();
         session.reject(
             ErrorCode::RateLimited,
             &limit.to_string(),
@@ -364,5 +364,5 @@ impl Sessions {
 /// sessions on this node.
 fn subscriptions_max(config: &RouterConfig) -> usize {
     let streams = &config.streams;
-    percent_of(streams.node_bytes_max, streams.shares.node_percent) / ROOM_BYTES
+    percent_of(streams.node_bytes_max, streams.quotas.node_percent) / ROOM_BYTES
 }

@@ -1198,13 +1198,13 @@ impl Shard {
             }
             Effect::Settled {
                 to,
-                copies,
+                replicas,
                 outcomes,
                 positions,
             } => {
                 let outcome = outcomes.first().copied().unwrap_or(Outcome::Done);
                 let body = ReplyBody::Appended {
-                    copies,
+                    replicas,
                     outcomes,
                     positions,
                 };
@@ -1224,7 +1224,7 @@ impl Shard {
                 .push(Output::WantsChunk(from, partition, priority)),
             Effect::Propose(change) => self.outputs.push(Output::Propose(change)),
             Effect::Unresponsive(partition, process) => {
-                ctx.counters.holders_passed_over.inc();
+                ctx.counters.replicas_passed_over.inc();
                 let replica = ctx.placement.member(ctx.view, process);
                 let _span = span::partition(ctx.me(), partition.0).entered();
                 tracing::debug!(replica = ?replica.map(|member| &member.id),

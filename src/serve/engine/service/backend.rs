@@ -440,7 +440,7 @@ impl BackendService {
 
     /// Removes stored messages, and returns how many were removed.
     ///
-    /// On success, a tombstone is on disk on `--min-copies` nodes, and it also removes the messages
+    /// On success, a tombstone is on disk on `--min-replicas` nodes, and it also removes the messages
     /// from any replica that receives it later. A retry with the same `key` finishes any remaining
     /// work, but does not remove newer messages.
     ///

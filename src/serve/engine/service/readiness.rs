@@ -18,7 +18,7 @@ pub enum NotReady {
     WrongClock,
     NotJoined,
     DiskFailed,
-    NoMajority,
+    NoQuorum,
     TooFewReplicas,
     TooFewMembers,
     MissingSeeds,
@@ -37,8 +37,8 @@ impl NotReady {
             }
             Self::NotJoined => "no other node has responded yet",
             Self::DiskFailed => "the data directory cannot be written",
-            Self::NoMajority => "no majority of the voters is reachable",
-            Self::TooFewReplicas => "fewer members are alive than --min-copies",
+            Self::NoQuorum => "no quorum of the voters is reachable",
+            Self::TooFewReplicas => "fewer members are alive than --min-replicas",
             Self::TooFewMembers => "fewer members are alive than --min-members",
             Self::MissingSeeds => "the first bootstrap is waiting for seeds",
             Self::ForcedOut => "this data directory was forced out of the cluster",
@@ -109,8 +109,8 @@ impl Readiness {
         } else if blockers.awaits_bootstrap() && router.disk_state().is_some() {
             Some(NotReady::MissingSeeds)
         } else if router.cluster.is_cut_off() {
-            Some(NotReady::NoMajority)
-        } else if !router.cluster.has_min_copies() {
+            Some(NotReady::NoQuorum)
+        } else if !router.cluster.has_min_replicas() {
             Some(NotReady::TooFewReplicas)
         } else if router.cluster.has_taken_over() {
             None

@@ -57,7 +57,7 @@ pub async fn run(
             send.prepare().map_err(|_| question.rejected())
         }
         ModerationResponse::Reject { reason } => {
-            counters.moderation_refused.inc();
+            counters.moderation_rejected.inc();
             let rejection = reason.map(|reason| Rejection::new(ErrorCode::NotAllowed, reason));
             Err(rejection.unwrap_or_else(|| question.rejected()))
         }

@@ -800,7 +800,7 @@ impl ClientSession<'_> {
         };
         let wait = conversations::book_rooms(&**self.session, &selection, active_max);
         if wait >= PAUSE_MIN {
-            self.router().counters().reads_put_off.inc();
+            self.router().counters().reads_paused.inc();
             let turn = tokio::time::sleep(wait);
             if self.wait_unless_revoked(turn).await.is_none() {
                 return;

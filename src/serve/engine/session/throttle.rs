@@ -48,7 +48,7 @@ pub fn welcome_delay(context: &SessionContext, session: &Session) -> Option<Dura
     if pause < PAUSE_MIN {
         return None;
     }
-    router.counters().reads_put_off.inc();
+    router.counters().reads_paused.inc();
     let token_left = session
         .expires_at()
         .map(|at| at.saturating_sub(router.unix_ms()));
@@ -142,7 +142,7 @@ impl ClientSession<'_> {
         if now < due {
             let budget = self.session.budget();
             let wait = budget.queue_for_turn(debt, router.since_start());
-            router.counters().reads_put_off.inc();
+            router.counters().reads_paused.inc();
             self.usage.paused_until = Some(due.min(now + wait));
             self.usage.turn_due_at = Some(due);
         }

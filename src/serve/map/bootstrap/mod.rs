@@ -192,7 +192,7 @@ pub struct Bootstrap {
     has_had_coordinator: bool,
     promised_at: Duration,
     /// Since when a ballot has been needed and at least a majority has been available for it.
-    majority_since: Option<Duration>,
+    quorum_since: Option<Duration>,
     /// Since when this node has been allowed to start that ballot.
     due_since: Option<Duration>,
     backoff_until: Duration,
@@ -220,7 +220,7 @@ impl Bootstrap {
             settled_at: now,
             has_had_coordinator: false,
             promised_at: now,
-            majority_since: None,
+            quorum_since: None,
             due_since: None,
             backoff_until: now,
             attempt: None,
@@ -350,7 +350,7 @@ impl Bootstrap {
             && env
                 .log
                 .head()
-                .is_some_and(|head| head.electorate.has_majority(may_vote))
+                .is_some_and(|head| head.electorate.has_quorum(may_vote))
     }
 
     fn report(&self, env: &Environment) -> Report {
@@ -514,7 +514,7 @@ impl Bootstrap {
         self.acceptor.accepted = None;
         self.settled_at = env.now;
         self.has_had_coordinator = false;
-        self.majority_since = None;
+        self.quorum_since = None;
         self.due_since = None;
         self.hello_sent_at.clear();
         self.forced.clear();
@@ -741,7 +741,7 @@ impl Bootstrap {
         let still_votes = |voter: &Voter| {
             all_reports().any(|report| report.voter == *voter && report.promised.is_none())
         };
-        if electorate.has_majority(still_votes) {
+        if electorate.has_quorum(still_votes) {
             // Raft can still elect a coordinator on its own.
             return Participation::TooFew;
         }
@@ -776,13 +776,13 @@ impl Bootstrap {
         let now = env.now;
         let participation = self.participation(env);
         if participation == Participation::TooFew {
-            self.majority_since = None;
+            self.quorum_since = None;
             self.due_since = None;
             return;
         }
         // If only a majority is present, give the remaining nodes time to appear.
-        let majority_since = *self.majority_since.get_or_insert(now);
-        if participation == Participation::Majority && now < majority_since + STRAGGLER_TIMEOUT {
+        let quorum_since = *self.quorum_since.get_or_insert(now);
+        if participation == Participation::Majority && now < quorum_since + STRAGGLER_TIMEOUT {
             self.due_since = None;
             return;
         }
@@ -848,7 +848,7 @@ impl Bootstrap {
         if attempt.phase == Phase::Start {
             let has_started = |voter: &Voter| !attempt.pending.contains(&voter.node);
             let electorate = env.log.head().map(|head| head.electorate);
-            if has_started(&self.acceptor.voter) && electorate?.has_majority(has_started) {
+            if has_started(&self.acceptor.voter) && electorate?.has_quorum(has_started) {
                 self.outputs.push(Output::Campaign);
                 return None;
             }

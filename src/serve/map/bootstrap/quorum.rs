@@ -108,7 +108,7 @@ impl<'a> Participants<'a> {
     /// Returns true if the participants' logs must contain every committed record. That holds
     /// unless the voters that did not survive could have formed a majority on their own.
     fn is_exact(&self, electorate: &Electorate) -> bool {
-        !electorate.has_majority_of_a_set(|voter| !self.is_survivor(voter))
+        !electorate.has_quorum_of_a_set(|voter| !self.is_survivor(voter))
     }
 
     /// Detects a restore or migration of the whole cluster. If no voter survived and `node` is
@@ -156,7 +156,7 @@ impl<'a> Participants<'a> {
             !self.is_exact(electorate) && uncounted.any(|voter| durable(voter).is_some());
         if electorate.voters().all(counts) {
             Participation::All
-        } else if electorate.has_majority(counts) && (!needs_consent || !self.forced.is_empty()) {
+        } else if electorate.has_quorum(counts) && (!needs_consent || !self.forced.is_empty()) {
             Participation::Majority
         } else {
             Participation::TooFew

@@ -260,12 +260,12 @@ impl World {
                 };
                 let mut nodes: Vec<_> = self.nodes.iter_mut().filter(participates).collect();
                 let electorate = Arc::clone(&history.log.head.electorate);
-                let is_majority = |nodes: &[&mut TestNode]| {
+                let is_quorum = |nodes: &[&mut TestNode]| {
                     let mut voters = Vec::new();
                     voters.extend(nodes.iter().map(|node| &node.bootstrap.acceptor().voter));
-                    electorate.has_majority(|voter| voters.contains(&voter))
+                    electorate.has_quorum(|voter| voters.contains(&voter))
                 };
-                if !is_majority(&nodes) {
+                if !is_quorum(&nodes) {
                     continue;
                 }
                 nodes[0].is_coordinator = true;
@@ -289,7 +289,7 @@ impl World {
                         .unwrap_or(Record::LeasesOver { index: 0 }),
                 );
                 nodes.retain(|_| self.rng.random_bool(0.7));
-                let is_committed = is_majority(&nodes);
+                let is_committed = is_quorum(&nodes);
                 if is_committed {
                     history.committed_index = history.log.map.stamp.index;
                 }

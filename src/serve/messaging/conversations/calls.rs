@@ -327,22 +327,22 @@ pub fn rejection(ctx: &Context<'_>, outcome: Outcome) -> Rejection {
             "you are not allowed to do that",
         ),
         Outcome::NotFound => (
-            &counters.changes_refused,
+            &counters.changes_rejected,
             ErrorCode::NotFound,
             "no such item",
         ),
         Outcome::TooMany => (
-            &counters.changes_refused,
+            &counters.changes_rejected,
             ErrorCode::TooLarge,
             "the maximum number of items has been reached",
         ),
         Outcome::TooLarge | Outcome::DataTooLarge => (
-            &counters.changes_refused,
+            &counters.changes_rejected,
             ErrorCode::TooLarge,
             "the item is too large",
         ),
-        Outcome::OverNodeShare => (
-            &counters.messages_over_share,
+        Outcome::OverNodeQuota => (
+            &counters.messages_over_quota,
             ErrorCode::InboxFull,
             "your share of the node's memory is full",
         ),

@@ -210,9 +210,9 @@ pub fn resume<W, C>(
     ctx: &Context<'_>,
     store: &mut Store<W>,
     Pending { state, reply_to }: Pending<C>,
-    replicas: &Response,
+    replication: &Response,
 ) -> Next<C> {
-    let result = match (state, replicas.outcome) {
+    let result = match (state, replication.outcome) {
         (State::Confirming(handler, partition, call), Outcome::Done) => {
             store.query(ctx, partition, &handler, &call)
         }
@@ -221,11 +221,11 @@ pub fn resume<W, C>(
         (State::Committing(Ok(_)), _) => Err(Outcome::Unknown),
         (_, failure) => Err(failure),
     };
-    let copies = match replicas.body {
-        ReplyBody::Appended { copies, .. } => copies,
+    let replicas = match replication.body {
+        ReplyBody::Appended { replicas, .. } => replicas,
         _ => 1,
     };
-    finish(ctx, store, result, copies, reply_to)
+    finish(ctx, store, result, replicas, reply_to)
 }
 
 /// Runs a query immediately, for a local caller that can tolerate a stale result.
@@ -249,11 +249,11 @@ fn finish<W, C>(
     ctx: &Context<'_>,
     store: &Store<W>,
     result: Result<Reply, Outcome>,
-    copies: u8,
+    replicas: u8,
     reply_to: C,
 ) -> Next<C> {
     let (reply, follow_up) = match result {
-        Ok(reply) => reply.finish(copies),
+        Ok(reply) => reply.finish(replicas),
         Err(outcome) => return Next::Respond(reply_to, outcome.into()),
     };
 

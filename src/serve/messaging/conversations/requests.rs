@@ -113,12 +113,12 @@ pub fn mark_read<S: SessionHandle>(
 ) -> Workflow {
     let request = OpenRequest::begin(session, id, 0);
     let stream = StreamKey::Room(room.clone());
-    let respond = move |copies: Result<u8, Rejection>| match copies {
-        Ok(copies) => {
+    let respond = move |replicas: Result<u8, Rejection>| match replicas {
+        Ok(replicas) => {
             request.session.record_ack(&stream, position);
             let ids = smallvec::smallvec![request.id.clone()];
             let receipt = Receipt::Accepted {
-                copies,
+                replicas,
                 duplicate: false,
             };
             request.session.send_reply(Reply::Receipts { ids, receipt });

@@ -186,7 +186,7 @@ impl<S: SessionHandle> Inboxes<S> {
         let is_first = !reader.is_admitted();
         if response.outcome == Outcome::TooMany {
             ctx.counters.sessions_over_limit.inc();
-            ctx.counters.handshakes_refused.inc();
+            ctx.counters.handshakes_rejected.inc();
             let message = "the user already has as many sessions as allowed";
             session.reject(ErrorCode::NotAllowed, message, CloseCode::TooManySessions);
             // A session that was admitted earlier has been announced, so it must go through the

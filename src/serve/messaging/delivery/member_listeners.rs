@@ -31,7 +31,7 @@ impl MemberLimit {
     pub fn close_session(self, ctx: &Context<'_>, session: &impl SessionHandle) {
         ctx.counters.sessions_over_limit.inc();
         if !session.is_welcomed() {
-            ctx.counters.handshakes_refused.inc();
+            ctx.counters.handshakes_rejected.inc();
         }
         session.reject(
             ErrorCode::RateLimited,
@@ -81,7 +81,7 @@ impl MemberListeners {
         }
         let user_count = session.budget().member_listeners();
         // The second condition holds only if the user's other sessions also have listeners.
-        let limit = if user_count + more > percent_of(max, ctx.config.shares.node_percent)
+        let limit = if user_count + more > percent_of(max, ctx.config.quotas.node_percent)
             && user_count > session.subscriptions(Subscriptions::member_room_count)
         {
             MemberLimit::UserQuota

@@ -376,7 +376,7 @@ impl<S: SessionHandle, C> MemberSessions<S, C> {
             return self.end_part(read.welcome);
         };
         if pause >= PAUSE_MIN {
-            ctx.counters.reads_put_off.inc();
+            ctx.counters.reads_paused.inc();
         } else if read.rooms.len() <= INLINE_ROOMS_MAX {
             return self.enter(ctx, read);
         }

@@ -134,7 +134,6 @@ enum Details<'a> {
         user: &'a str,
         member: bool,
         #[serde(skip_serializing_if = "Option::is_none")]
-        #[serde(rename = "rights")]
         permissions: Option<Permissions>,
         version: u64,
     },

@@ -15,7 +15,7 @@ pub(super) fn stored_receipt<'a>(
 ) -> Receipt {
     let count = messages.len() as u64;
     let code = record_error(counters, outcome, count);
-    let (None, &ReplyBody::Appended { copies, .. }) = (code, body) else {
+    let (None, &ReplyBody::Appended { replicas, .. }) = (code, body) else {
         let code = code.unwrap_or(ErrorCode::Unknown);
         let mut rejection = Rejection::new(code, stored_error_text(outcome, code));
         if let Outcome::Closed(state) = outcome {
@@ -25,14 +25,17 @@ pub(super) fn stored_receipt<'a>(
     };
     let duplicate = outcome == Outcome::Repeated;
     if duplicate {
-        counters.repeats.inc_by(count);
+        counters.duplicates.inc_by(count);
     } else {
         counters.accepted.inc_by(count);
         if let changes @ 1.. = messages.filter(|message| message.is_change()).count() {
             counters.changes.inc_by(changes as u64);
         }
     }
-    Receipt::Accepted { copies, duplicate }
+    Receipt::Accepted {
+        replicas,
+        duplicate,
+    }
 }
 
 /// Returns the rejection for a batch of `messages` transient messages, or `None` if they were
@@ -56,14 +59,14 @@ fn record_error(counters: &Counters, outcome: Outcome, messages: u64) -> Option<
         Outcome::InboxFull | Outcome::NodeFull => {
             (ErrorCode::InboxFull, &counters.messages_inbox_full)
         }
-        Outcome::OverInboxShare | Outcome::OverNodeShare => {
-            (ErrorCode::InboxFull, &counters.messages_over_share)
+        Outcome::OverInboxQuota | Outcome::OverNodeQuota => {
+            (ErrorCode::InboxFull, &counters.messages_over_quota)
         }
-        Outcome::NotFound | Outcome::NoMember => (ErrorCode::NotFound, &counters.changes_refused),
-        Outcome::Closed(_) => (ErrorCode::Closed, &counters.changes_refused),
-        Outcome::WrongForm => (ErrorCode::BadRequest, &counters.changes_refused),
+        Outcome::NotFound | Outcome::NoMember => (ErrorCode::NotFound, &counters.changes_rejected),
+        Outcome::Closed(_) => (ErrorCode::Closed, &counters.changes_rejected),
+        Outcome::WrongForm => (ErrorCode::BadRequest, &counters.changes_rejected),
         Outcome::TooLarge | Outcome::DataTooLarge | Outcome::TooManyReactions => {
-            (ErrorCode::TooLarge, &counters.changes_refused)
+            (ErrorCode::TooLarge, &counters.changes_rejected)
         }
         Outcome::NotAllowed => (ErrorCode::NotAllowed, &counters.not_allowed),
         Outcome::RateLimited => (ErrorCode::RateLimited, &counters.messages_over_room_rate),
@@ -91,12 +94,12 @@ fn transient_error_text(outcome: Outcome, code: ErrorCode) -> &'static str {
 /// Returns the error text for a rejected stored message.
 fn stored_error_text(outcome: Outcome, code: ErrorCode) -> &'static str {
     match outcome {
-        Outcome::OverInboxShare => {
+        Outcome::OverInboxQuota => {
             "your share of the recipient's inbox is full; try again after the recipient has \
              acknowledged some of your messages"
         }
         Outcome::NodeFull => "the recipient's node has no memory left for more messages",
-        Outcome::OverNodeShare => {
+        Outcome::OverNodeQuota => {
             "your share of the memory on the recipient's node is full; it holds your unread \
              messages, reactions, settings and tombstones, and each conversation's last message \
              if you sent it. Space is freed when they are acknowledged, get a reply or expire, or \

@@ -305,9 +305,9 @@ impl<S: SenderHandle> SendQueues<S> {
                 Outcome::Done | Outcome::Repeated => true,
                 // These rejections are final only if no other attempt can have stored the message.
                 Outcome::InboxFull
-                | Outcome::OverInboxShare
+                | Outcome::OverInboxQuota
                 | Outcome::NodeFull
-                | Outcome::OverNodeShare
+                | Outcome::OverNodeQuota
                 | Outcome::RateLimited
                 | Outcome::Unreachable => is_current && !item.may_be_stored && item.in_flight == 0,
                 _ => is_permanent && is_current && item.in_flight == 0,

@@ -51,13 +51,13 @@ fn batches_messages_and_groups_receipts_by_outcome() {
     assert!(sending.next_request(&node.ctx()).is_none());
 
     let body = ReplyBody::Appended {
-        copies: 2,
+        replicas: 2,
         outcomes: vec![Outcome::Done, Outcome::Done, Outcome::Repeated],
         positions: Vec::new(),
     };
     sending.resume(&node.ctx(), &request.then.unwrap(), &Response::done(body));
     let accepted = |duplicate| Receipt::Accepted {
-        copies: 2,
+        replicas: 2,
         duplicate,
     };
     assert_eq!(
@@ -65,7 +65,7 @@ fn batches_messages_and_groups_receipts_by_outcome() {
         [(2, accepted(false)), (1, accepted(true))]
     );
     assert_eq!(
-        (node.counters.accepted.get(), node.counters.repeats.get()),
+        (node.counters.accepted.get(), node.counters.duplicates.get()),
         (2, 1)
     );
     assert!(sending.is_idle());

@@ -15,7 +15,7 @@ use ringpost_chat::{
 };
 use ringpost_cluster::ring::view::{Member, MemberState, Standing, View};
 use ringpost_cluster::ring::{Partitions, Seed};
-use ringpost_common::config::{Config, MinCopies, Shares};
+use ringpost_common::config::{Config, MinReplicas, Quotas};
 use ringpost_common::id::{RoomName, SessionId, StreamKey, UserId};
 use ringpost_common::metrics::counters::Counters;
 use ringpost_common::metrics::timings::Timings;
@@ -73,7 +73,7 @@ pub fn partition_config() -> PartitionConfig {
         passivate_after_ms: 900_000,
         archive_age_ms: None,
         replication: ringpost_replication::Config {
-            min_copies: MinCopies::Fixed(1),
+            min_replicas: MinReplicas::Fixed(1),
             repair_after_ms: Some(0),
         },
         inboxes: LIMITS,
@@ -87,7 +87,7 @@ pub fn partition_config() -> PartitionConfig {
         node_bytes_max: 1 << 24,
         message_bytes_max: 64 * 1024,
         open_bytes_max: 512 * 1024,
-        shares: Shares {
+        quotas: Quotas {
             node_percent: 100,
             inbox_percent: 100,
         },
@@ -157,7 +157,7 @@ impl TestNode {
                     now: self.now,
                     view: &self.view,
                     map: &self.map_state.map,
-                    has_majority: true,
+                    has_quorum: true,
                     is_cut_off: false,
                     placement: &self.placement,
                     owners: &self.owners,

@@ -26,9 +26,9 @@ pub struct NodeRemoval {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub generation: Option<u64>,
     /// The number of partitions that have a replica on this member.
-    pub copies: usize,
+    pub replicas: usize,
     /// The number of those partitions that have no in-sync replica on any other member.
-    pub only_copies: usize,
+    pub only_replicas: usize,
     /// The number of those partitions whose other in-sync replicas are all on absent members.
     pub shared_with_absent: usize,
 }

@@ -64,7 +64,7 @@ mod tests {
     #[test]
     fn encodes_receipts_in_order_in_the_client_format() {
         let accepted = Receipt::Accepted {
-            copies: 2,
+            replicas: 2,
             duplicate: true,
         };
         let offline = Receipt::from(ErrorCode::Offline);
@@ -79,7 +79,7 @@ mod tests {
         assert_eq!(
             receipts(&all),
             concat!(
-                r#"[{"type":"receipt","id":"a","status":"accepted","copies":2,"duplicate":true},"#,
+                r#"[{"type":"receipt","id":"a","status":"accepted","replicas":2,"duplicate":true},"#,
                 r#"{"type":"receipt","id":"b","status":"sent"},"#,
                 r#"{"type":"receipt","id":"c","status":"failed","error":{"code":"offline","message":"the user has no session","retry":true}},"#,
                 r#"{"type":"receipt","status":"failed","error":{"code":"bad_request","message":"no","retry":false}}]"#,

@@ -31,7 +31,6 @@ pub(super) const START_BYTES: usize = 50;
 pub struct MemberOptions {
     /// The member's permissions. If omitted, an existing member is unchanged and a new member gets
     /// `rw`.
-    #[schema(rename = "rights")]
     pub permissions: Option<Permissions>,
     /// Set to false to hide messages from before the user became a member. If omitted, an existing
     /// member is unchanged and a new member sees all history.
@@ -46,7 +45,7 @@ pub struct MemberOptions {
 #[schema(description = "A bulk membership update. At least one of `add` and `remove` is required.")]
 #[serde(deny_unknown_fields)]
 pub struct MemberUpdate {
-    /// The users to add. `rights`, `history` and `data` apply to all of them.
+    /// The users to add. `permissions`, `history` and `data` apply to all of them.
     #[schema(value_type = Option<Vec<schemas::Name>>, max_items = 1000)]
     add: Vec<UserId>,
     /// The users to remove. Must not overlap with `add`.

@@ -61,7 +61,7 @@ pub enum Receipt {
     /// The message was stored by the owner and its followers.
     Accepted {
         /// The number of replicas that have the message.
-        copies: u8,
+        replicas: u8,
         /// Whether the message is a duplicate of one that was already accepted.
         duplicate: bool,
     },

@@ -27,7 +27,6 @@ pub enum ActivityKind {
     /// A transient message was dispatched to its recipients.
     Sent,
     /// A message, login or other request failed.
-    #[serde(rename = "refused")]
     Rejected,
     /// A message is being written to a client's connection.
     Delivered,

@@ -368,7 +368,7 @@ pub enum ReplyBody {
     /// The reply to [`Request::Append`]: the number of replicas that hold the accepted messages,
     /// and each message's outcome.
     Appended {
-        copies: u8,
+        replicas: u8,
         outcomes: Vec<Outcome>,
         /// One per outcome if the messages are from a backend, and empty otherwise.
         positions: Vec<Position>,

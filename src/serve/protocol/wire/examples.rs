@@ -767,7 +767,7 @@ pub fn replies() -> Vec<(&'static str, Reply)> {
     };
     let known = |sessions, inbox| done(ReplyBody::of::<GetUser>(UserReport { sessions, inbox }));
     let appended = ReplyBody::Appended {
-        copies: 2,
+        replicas: 2,
         positions: Vec::new(),
         outcomes: vec![Outcome::Done, Outcome::Repeated],
     };
@@ -804,7 +804,7 @@ pub fn replies() -> Vec<(&'static str, Reply)> {
         (
             "appended for a backend",
             done(ReplyBody::Appended {
-                copies: 2,
+                replicas: 2,
                 outcomes: vec![Outcome::Done],
                 positions: vec![position(17)],
             }),
@@ -883,9 +883,9 @@ const OUTCOMES: [(&str, Outcome); 25] = [
     ("busy", Outcome::Busy),
     ("out of order", Outcome::OutOfOrder),
     ("inbox full", Outcome::InboxFull),
-    ("over inbox share", Outcome::OverInboxShare),
+    ("over inbox share", Outcome::OverInboxQuota),
     ("node full", Outcome::NodeFull),
-    ("over node share", Outcome::OverNodeShare),
+    ("over node share", Outcome::OverNodeQuota),
     ("not found", Outcome::NotFound),
     ("closed", Outcome::Closed(None)),
     ("cancelled", Outcome::Closed(Some(MessageState::Cancelled))),

@@ -676,9 +676,9 @@ impl Wire for Outcome {
             Self::Busy => proto::Outcome::Busy,
             Self::OutOfOrder => proto::Outcome::OutOfOrder,
             Self::InboxFull => proto::Outcome::InboxFull,
-            Self::OverInboxShare => proto::Outcome::OverInboxShare,
+            Self::OverInboxQuota => proto::Outcome::OverInboxQuota,
             Self::NodeFull => proto::Outcome::NodeFull,
-            Self::OverNodeShare => proto::Outcome::OverNodeShare,
+            Self::OverNodeQuota => proto::Outcome::OverNodeQuota,
             Self::NotFound => proto::Outcome::NotFound,
             Self::Closed(None | Some(MessageState::Open)) => proto::Outcome::Closed,
             Self::Closed(Some(MessageState::Cancelled)) => proto::Outcome::Cancelled,
@@ -707,9 +707,9 @@ impl Wire for Outcome {
             Ok(proto::Outcome::Busy) => Ok(Self::Busy),
             Ok(proto::Outcome::OutOfOrder) => Ok(Self::OutOfOrder),
             Ok(proto::Outcome::InboxFull) => Ok(Self::InboxFull),
-            Ok(proto::Outcome::OverInboxShare) => Ok(Self::OverInboxShare),
+            Ok(proto::Outcome::OverInboxQuota) => Ok(Self::OverInboxQuota),
             Ok(proto::Outcome::NodeFull) => Ok(Self::NodeFull),
-            Ok(proto::Outcome::OverNodeShare) => Ok(Self::OverNodeShare),
+            Ok(proto::Outcome::OverNodeQuota) => Ok(Self::OverNodeQuota),
             Ok(proto::Outcome::NotFound) => Ok(Self::NotFound),
             Ok(proto::Outcome::Closed) => Ok(Self::Closed(None)),
             Ok(proto::Outcome::Cancelled) => Ok(Self::Closed(Some(MessageState::Cancelled))),
@@ -737,11 +737,11 @@ impl Wire for ReplyBody {
         match self {
             Self::None => reply::Body::None(proto::Empty {}),
             Self::Appended {
-                copies,
+                replicas,
                 outcomes,
                 positions,
             } => reply::Body::Appended(reply::Appended {
-                copies: copies.into(),
+                replicas: replicas.into(),
                 outcomes: outcomes.into_proto(),
                 positions: positions.into_proto(),
             }),
@@ -764,7 +764,7 @@ impl Wire for ReplyBody {
         Ok(match proto {
             reply::Body::None(_) => Self::None,
             reply::Body::Appended(appended) => Self::Appended {
-                copies: number(appended.copies)?,
+                replicas: number(appended.replicas)?,
                 outcomes: Vec::from_proto(appended.outcomes)?,
                 positions: Vec::from_proto(appended.positions)?,
             },

@@ -213,7 +213,7 @@ impl AccessBackend {
     }
 
     fn report_failure(&self, reason: &BackendError) {
-        self.counters.access_unanswered.inc();
+        self.counters.callbacks_failed.inc();
         if let Some(times) = locked(&self.warnings).allow() {
             tracing::warn!(%reason, times, "the backend at --access-url gave no valid response");
         }

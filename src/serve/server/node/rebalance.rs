@@ -98,7 +98,7 @@ pub(super) async fn run(router: Arc<Router>, service: Arc<BackendService>) {
             plan = Some(Plan::default());
             candidates = sessions_before(&router, arrived_at);
         }
-        let is_stable = router.cluster.has_majority() && !router.cluster.is_draining();
+        let is_stable = router.cluster.has_quorum() && !router.cluster.is_draining();
         if let Some(current) = plan.as_mut().filter(|_| is_stable)
             && let Some(loads) = loads(&router, &service).await
         {

@@ -225,7 +225,7 @@ fn recovers_quickly_once_most_nodes_are_running_again() {
                 let (cluster, partitions) = (&state["cluster"], &state["cluster"]["partitions"]);
                 let is_replicated =
                     partitions["unavailable"] == 0 && partitions["copying"] == json!({});
-                is_replicated && cluster["majority"] == true && cluster["absent"] == json!(absent)
+                is_replicated && cluster["quorum"] == true && cluster["absent"] == json!(absent)
             },
         );
     };

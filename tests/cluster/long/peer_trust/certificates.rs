@@ -95,7 +95,7 @@ fn a_certificate_is_valid_only_for_its_own_node() {
         assert_eq!(codes(&as_itself), [Code::Ok; 3]);
     });
     wait_until(TIMEOUT, "n2 is a member", || members(node).len() == 2);
-    assert!(node.metric("ringpost_peers_refused_total") >= 5);
+    assert!(node.metric("ringpost_peers_rejected_total") >= 5);
 }
 
 #[test]

@@ -192,7 +192,7 @@ fn unfinished_handshakes_do_not_prevent_a_node_from_joining() {
     cluster.wait_agreed(TIMEOUT);
     // The new node may have joined via n2 while n1 is still working through its accept queue.
     wait_until(TIMEOUT, "n1 has rejected most of the connections", || {
-        cluster.nodes[0].metric("ringpost_peers_refused_total") >= 900
+        cluster.nodes[0].metric("ringpost_peers_rejected_total") >= 900
     });
     let growth = cluster.nodes[0].resident_kib().saturating_sub(before);
     assert!(growth < GROWTH_KIB_MAX, "{growth} KiB of growth");
@@ -218,7 +218,7 @@ fn the_peer_port_closes_connections_that_are_not_http2() {
     let mut response = Vec::new();
     let _ = stream.read_to_end(&mut response);
     assert!(response.is_empty(), "{response:?}");
-    assert_eq!(node.metric("ringpost_peers_refused_total"), 1);
+    assert_eq!(node.metric("ringpost_peers_rejected_total"), 1);
 }
 
 #[test]

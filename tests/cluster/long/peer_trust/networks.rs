@@ -28,8 +28,8 @@ fn cluster(count: usize) -> Cluster {
 fn nodes_in_the_allowed_networks_form_a_cluster() {
     let cluster = cluster(2).started();
     for node in cluster.running() {
-        assert_eq!(node.metric("ringpost_records_refused_total"), 0);
-        assert_eq!(node.metric("ringpost_peers_refused_total"), 0);
+        assert_eq!(node.metric("ringpost_records_rejected_total"), 0);
+        assert_eq!(node.metric("ringpost_peers_rejected_total"), 0);
     }
 }
 
@@ -46,7 +46,7 @@ fn a_connection_from_another_network_is_closed_immediately() {
         tokio::time::timeout(TIMEOUT, read).await
     });
     assert!(read.expect("the node closes the connection").is_err());
-    assert_eq!(node.metric("ringpost_peers_refused_total"), 1);
+    assert_eq!(node.metric("ringpost_peers_rejected_total"), 1);
     // Make sure that the address caused the close, rather than a timeout.
     node.wait_for_log("it is not in --peer-networks");
 }
@@ -62,7 +62,7 @@ fn a_node_with_an_address_in_another_network_cannot_join() {
     outsider.args.clear();
     cluster.start_in_order(&[0, 1, id]);
     wait_until(TIMEOUT, "n1 rejects the record of n3", || {
-        cluster.nodes[0].metric("ringpost_records_refused_total") > 0
+        cluster.nodes[0].metric("ringpost_records_rejected_total") > 0
     });
     for node in &cluster.nodes[..2] {
         wait_until(TIMEOUT, "n1 and n2 are the only members", || {
@@ -86,7 +86,7 @@ fn a_seed_that_resolves_to_another_network_is_not_dialed() {
     node.start();
     let node = &cluster.nodes[0];
     wait_until(TIMEOUT, "the node rejects the seed", || {
-        node.metric("ringpost_peers_refused_total") > 0
+        node.metric("ringpost_peers_rejected_total") > 0
     });
     // The counter is incremented before the reason is logged.
     wait_until(TIMEOUT, "the node logs the reason", || {
@@ -127,7 +127,7 @@ fn invalid_records_are_dropped_and_valid_ones_are_used() {
     wait_until(TIMEOUT, "the valid records are members", || {
         members(node) == ["good", "n1", "n9"]
     });
-    assert_eq!(node.metric("ringpost_records_refused_total"), 9);
+    assert_eq!(node.metric("ringpost_records_rejected_total"), 9);
 }
 
 #[test]

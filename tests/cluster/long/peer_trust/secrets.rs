@@ -38,7 +38,7 @@ fn nodes_with_the_same_secret_form_a_cluster() {
     for node in cluster.running() {
         assert_eq!(node.metric("ringpost_links_connected"), 2, "{}", node.id);
         assert_eq!(
-            node.metric("ringpost_peers_refused_total"),
+            node.metric("ringpost_peers_rejected_total"),
             0,
             "{}",
             node.id
@@ -91,7 +91,7 @@ fn a_node_with_a_secret_and_one_without_reject_each_other() {
     cluster.start_in_order(&[0, 1]);
     wait_until(TIMEOUT, "the nodes reject each other", || {
         cluster.nodes[0].metric("ringpost_peer_tls_errors_total") > 0
-            && cluster.nodes[1].metric("ringpost_peers_refused_total") > 0
+            && cluster.nodes[1].metric("ringpost_peers_rejected_total") > 0
     });
     assert_apart(&cluster, 1);
     cluster.nodes[1].wait_for_log("it speaks TLS");

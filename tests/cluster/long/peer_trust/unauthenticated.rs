@@ -60,7 +60,7 @@ fn assert_peer_is_served(ca: Option<&Ca>, addresses: u8, greeting: &'static [u8]
     let node = &cluster.nodes[0];
     let runtime = peer::runtime();
     let hosts = |count: u16| (1..=addresses).cycle().take(usize::from(count));
-    let evicted = || node.metric("ringpost_peers_refused_total");
+    let evicted = || node.metric("ringpost_peers_rejected_total");
     let open = |host, greeting| {
         let stream = runtime.block_on(connect(host, node.peer, greeting));
         stream.expect("the node accepts connections")

@@ -349,7 +349,7 @@ impl Scenario {
         wait("all removed nodes report that they have stopped", || {
             removed.iter().all(|&node| {
                 let view = self.view(node);
-                view["forced_out"] == true && view["majority"] == false && !self.is_ready(node)
+                view["forced_out"] == true && view["quorum"] == false && !self.is_ready(node)
             })
         });
         for &node in removed {

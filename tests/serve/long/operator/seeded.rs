@@ -218,7 +218,7 @@ impl Run {
         }
         wait("the quorum is lost", || {
             let view = self.scenario.view(survivors[0]);
-            view["majority"] == false && list(&view["absent"]).len() == removed.len()
+            view["quorum"] == false && list(&view["absent"]).len() == removed.len()
         });
         let command = format!("remove --force {}", self.names(&removed));
         let removal = self.scenario.command(survivors[0], &command);

@@ -94,9 +94,8 @@ impl Sampler {
                 sample.disk[index] = Some(mib(disk_usage(directory)));
                 let budget = metrics.get("ringpost_inbox_limit_bytes").map(mib);
                 sample.budget = sample.budget.or(budget);
-                sample.tombstones[index] = metrics
-                    .get("ringpost_removal_marks")
-                    .map(|n: f64| n / 1000.0);
+                sample.tombstones[index] =
+                    metrics.get("ringpost_tombstones").map(|n: f64| n / 1000.0);
                 sample.is_full |= metrics.get::<u64>("ringpost_history_evicted_total") > Some(0);
             }
             {

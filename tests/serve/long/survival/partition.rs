@@ -30,7 +30,7 @@ const READY: &str = "the fleet is ready";
 #[test]
 fn only_the_majority_accepts_messages_in_a_partition_and_all_arrive_in_order() {
     // A minority must stop accepting messages even if it would not need a second replica.
-    under_load(identity, &["--min-copies", "1"], |network| {
+    under_load(identity, &["--min-replicas", "1"], |network| {
         let around_n1 = [(0, 1), (1, 0), (0, 2), (2, 0)];
         for round in 0..rounds(1) {
             network.cut(&around_n1);

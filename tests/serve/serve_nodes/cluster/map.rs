@@ -157,8 +157,7 @@ fn seeds_bootstrap_one_map_and_voters_replace_a_killed_coordinator() {
             .position(|node| views[0]["coordinator"] == node.id);
         reported.filter(|index| views.iter().all(agrees) && cluster.nodes[*index].is_started())
     };
-    let has_quorum =
-        |node: &ringpost_testkit::node::Node| node.metric("ringpost_has_majority") == 1;
+    let has_quorum = |node: &ringpost_testkit::node::Node| node.metric("ringpost_has_quorum") == 1;
     let is_bootstrapped = || coordinator(&cluster).is_some() && cluster.running().all(has_quorum);
     let bootstrap_time = wait_until(
         scaled(Duration::from_secs(2)),

@@ -99,10 +99,10 @@ fn tail_traces_a_users_messages_end_to_end_and_reports_gaps() {
     let position = format!("{epoch}:{offset}");
     for fields in [
         json!({"event": "accepted", "node": "n1", "id": "m1", "from": alice, "to": to}),
-        json!({"event": "refused", "id": "m2", "code": "inbox_full"}),
-        json!({"event": "refused", "id": "other", "code": "id_reused"}),
+        json!({"event": "rejected", "id": "m2", "code": "inbox_full"}),
+        json!({"event": "rejected", "id": "other", "code": "id_reused"}),
         json!({"event": "sent", "id": "typing"}),
-        json!({"event": "refused", "id": "typing", "code": "offline"}),
+        json!({"event": "rejected", "id": "typing", "code": "offline"}),
         json!({"event": "connected", "node": "n2", "session": welcome["session"]}),
         json!({"event": "delivered", "node": "n2", "id": "m1", "position": position}),
         json!({"event": "acknowledged", "user": bob, "position": position}),
@@ -114,7 +114,7 @@ fn tail_traces_a_users_messages_end_to_end_and_reports_gaps() {
     assert!(!all.contains("private") && !all.contains("carol"), "{all}");
     with_bodies.expect(&json!({"event": "delivered", "user": bob, "body": "\"private\""}));
     assert_eq!(
-        cluster.nodes[0].metric("ringpost_refusals_total{code=\"id_reused\"}"),
+        cluster.nodes[0].metric("ringpost_rejections_total{code=\"id_reused\"}"),
         1
     );
 
@@ -238,7 +238,7 @@ fn config_hides_secrets_and_the_log_filter_changes_on_all_nodes_at_runtime() {
         [200, 400, 400]
     );
     alice.deliver("nobody", "unlogged", "1");
-    assert_eq!(set("ringpost::refusals=debug"), 200);
+    assert_eq!(set("ringpost::rejections=debug"), 200);
     alice.deliver("nobody", "named-in-the-log", "1");
     assert!(!other.wait_for_log("named-in-the-log").contains("unlogged"));
     assert_eq!(set(""), 200);

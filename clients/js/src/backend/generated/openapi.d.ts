@@ -622,7 +622,7 @@ export interface components {
              * @description The type of event.
              * @enum {string}
              */
-            event: "accepted" | "sent" | "refused" | "delivered" | "dropped" | "acknowledged" | "connected" | "closed" | "gap";
+            event: "accepted" | "sent" | "rejected" | "delivered" | "dropped" | "acknowledged" | "connected" | "closed" | "gap";
             /** @description The client's user. Omitted for a backend. */
             user?: string;
             session?: string;
@@ -725,7 +725,7 @@ export interface components {
             /** @description The nodes that vote on changes to the partition map. Empty until this node has a map. */
             voters: string[];
             /** @description Whether this node can reach a quorum of the voters. Without one, it cannot store anything. */
-            majority: boolean;
+            quorum: boolean;
             /** @description Members of the partition map that are not live, and removed members that a partition still needs. */
             absent: string[];
             /** @description Running nodes whose previous data directory the cluster is waiting for. Absent if there are none. */
@@ -938,7 +938,7 @@ export interface components {
         /** @description The options for one membership. */
         MemberOptions: {
             /** @description The member's permissions. If omitted, an existing member is unchanged and a new member gets `rw`. */
-            rights?: components["schemas"]["Rights"];
+            permissions?: components["schemas"]["Permissions"];
             /** @description Set to false to hide messages from before the user became a member. If omitted, an existing member is unchanged and a new member sees all history. */
             history?: boolean;
             /** @description Data that all members can see, such as a display name. Limited to 1 KiB. Replaces the existing data entirely, or leaves it unchanged if omitted. */
@@ -955,12 +955,12 @@ export interface components {
         };
         /** @description A bulk membership update. At least one of `add` and `remove` is required. */
         MemberUpdate: {
-            /** @description The users to add. `rights`, `history` and `data` apply to all of them. */
+            /** @description The users to add. `permissions`, `history` and `data` apply to all of them. */
             add?: components["schemas"]["Name"][];
             /** @description The users to remove. Must not overlap with `add`. */
             remove?: components["schemas"]["Name"][];
             /** @description The member's permissions. If omitted, an existing member is unchanged and a new member gets `rw`. */
-            rights?: components["schemas"]["Rights"];
+            permissions?: components["schemas"]["Permissions"];
             /** @description Set to false to hide messages from before the user became a member. If omitted, an existing member is unchanged and a new member sees all history. */
             history?: boolean;
             /** @description Data that all members can see, such as a display name. Limited to 1 KiB. Replaces the existing data entirely, or leaves it unchanged if omitted. */
@@ -1050,9 +1050,9 @@ export interface components {
              */
             generation?: number;
             /** @description The number of partitions that have a replica on this member. */
-            copies: number;
+            replicas: number;
             /** @description The number of those partitions that have no in-sync replica on any other member. */
-            only_copies: number;
+            only_replicas: number;
             /** @description The number of those partitions whose other in-sync replicas are all on absent members. */
             shared_with_absent: number;
         };
@@ -1073,6 +1073,11 @@ export interface components {
                 [key: string]: number;
             };
         };
+        /**
+         * @description A member's permissions: `rw` to read and send, or `r` for read-only access.
+         * @enum {string}
+         */
+        Permissions: "rw" | "r";
         /** @description A position in a stream. */
         Position: {
             epoch: string;
@@ -1116,7 +1121,7 @@ export interface components {
              * Format: int32
              * @description For `accepted`: the number of nodes that stored the message.
              */
-            copies?: number;
+            replicas?: number;
             /**
              * @description For `accepted`: present if the message was a duplicate, which is not delivered again.
              * @constant
@@ -1140,11 +1145,6 @@ export interface components {
              */
             removed: number;
         };
-        /**
-         * @description A member's permissions: `rw` to read and send, or `r` for read-only access.
-         * @enum {string}
-         */
-        Rights: "rw" | "r";
         /** @description A room and a page of the users who have joined it. */
         Room: {
             room: string;
@@ -1193,7 +1193,7 @@ export interface components {
             /** @description The members on this page. */
             members: {
                 user: string;
-                rights: components["schemas"]["Rights"];
+                permissions: components["schemas"]["Permissions"];
                 read: components["schemas"]["Position"];
                 /**
                  * Format: int64
@@ -1232,7 +1232,7 @@ export interface components {
                 [key: string]: number;
             };
             /** @description The number of failed requests, keyed by error code. */
-            refusals: {
+            rejections: {
                 [key: string]: number;
             };
             /**
@@ -1394,7 +1394,7 @@ export interface components {
         };
         UserRoom: {
             room: string;
-            rights: components["schemas"]["Rights"];
+            permissions: components["schemas"]["Permissions"];
             /**
              * Format: int64
              * @description The number of messages from other users after `read`, including any that are no longer stored. A streamed message counts at the position where it ended.
@@ -1655,7 +1655,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description The removals are stored on `--min-copies` nodes. */
+            /** @description The removals are stored on `--min-replicas` nodes. */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -1968,7 +1968,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description The removal is stored on `--min-copies` nodes. */
+            /** @description The removal is stored on `--min-replicas` nodes. */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -2039,7 +2039,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description The removal is stored on `--min-copies` nodes. */
+            /** @description The removal is stored on `--min-replicas` nodes. */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -2272,7 +2272,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description The removal is stored on `--min-copies` nodes. */
+            /** @description The removal is stored on `--min-replicas` nodes. */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -2653,7 +2653,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description The removal is stored on `--min-copies` nodes. */
+            /** @description The removal is stored on `--min-replicas` nodes. */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -3142,7 +3142,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description The removal is stored on `--min-copies` nodes. */
+            /** @description The removal is stored on `--min-replicas` nodes. */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -3342,7 +3342,7 @@ export interface operations {
             };
         };
         responses: {
-            /** @description A `RestoreReply` message. The step is on disk on `--min-copies` nodes, or for an import, in the archive. */
+            /** @description A `RestoreReply` message. The step is on disk on `--min-replicas` nodes, or for an import, in the archive. */
             200: {
                 headers: {
                     [name: string]: unknown;

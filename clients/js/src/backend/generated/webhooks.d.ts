@@ -22,7 +22,7 @@ export interface webhooks {
         patch?: never;
         trace?: never;
     };
-    question: {
+    callback: {
         parameters: {
             query?: never;
             header?: never;
@@ -32,7 +32,7 @@ export interface webhooks {
         get?: never;
         put?: never;
         /** A callback, posted to `--access-url`. */
-        post: operations["question"];
+        post: operations["callback"];
         delete?: never;
         options?: never;
         head?: never;
@@ -248,7 +248,7 @@ export interface components {
              * @description The member's permissions. Omitted if the membership has ended.
              * @enum {string}
              */
-            rights?: "rw" | "r";
+            permissions?: "rw" | "r";
             /**
              * Format: int64
              * @description If two events describe the same message or membership, the higher version wins.
@@ -415,9 +415,9 @@ export interface components {
              */
             generation: number;
         };
-        Question: components["schemas"]["JoinQuestion"] | components["schemas"]["HistoryQuestion"] | components["schemas"]["SendQuestion"] | components["schemas"]["PresenceQuestion"] | components["schemas"]["CheckQuestion"] | components["schemas"]["ConnectQuestion"] | components["schemas"]["CallQuestion"];
-        /** @description Asks whether the user may join the room and read its history. Respond with an `AccessAnswer`. */
-        JoinQuestion: {
+        Callback: components["schemas"]["JoinCallback"] | components["schemas"]["HistoryCallback"] | components["schemas"]["SendCallback"] | components["schemas"]["PresenceCallback"] | components["schemas"]["CheckCallback"] | components["schemas"]["ConnectCallback"] | components["schemas"]["CallCallback"];
+        /** @description Asks whether the user may join the room and read its history. Respond with an `AccessResponse`. */
+        JoinCallback: {
             /**
              * @description discriminator enum property added by openapi-typescript
              * @enum {string}
@@ -429,8 +429,8 @@ export interface components {
             /** @description Data supplied by a Centrifugo client. Do not trust it. */
             data?: unknown;
         };
-        /** @description Asks whether the user may read the room's history. Respond with an `AccessAnswer`. */
-        HistoryQuestion: {
+        /** @description Asks whether the user may read the room's history. Respond with an `AccessResponse`. */
+        HistoryCallback: {
             /**
              * @description discriminator enum property added by openapi-typescript
              * @enum {string}
@@ -440,8 +440,8 @@ export interface components {
             claims: components["schemas"]["Claims"];
             room: string;
         };
-        /** @description Asks whether the user may send to `room` or to the user `to`. Respond with an `AccessAnswer`. */
-        SendQuestion: {
+        /** @description Asks whether the user may send to `room` or to the user `to`. Respond with an `AccessResponse`. */
+        SendCallback: {
             /**
              * @description discriminator enum property added by openapi-typescript
              * @enum {string}
@@ -453,8 +453,8 @@ export interface components {
             /** @description The target user. Omitted if `room` is present. */
             to?: string;
         };
-        /** @description Asks whether the user may see the presence of `room` or of the user `to`. Respond with an `AccessAnswer`. */
-        PresenceQuestion: {
+        /** @description Asks whether the user may see the presence of `room` or of the user `to`. Respond with an `AccessResponse`. */
+        PresenceCallback: {
             /**
              * @description discriminator enum property added by openapi-typescript
              * @enum {string}
@@ -466,8 +466,8 @@ export interface components {
             /** @description The target user. Omitted if `room` is present. */
             to?: string;
         };
-        /** @description Asks whether to accept a message, edit or reaction. Respond with a `CheckAnswer`. */
-        CheckQuestion: {
+        /** @description Asks whether to accept a message, edit or reaction. Respond with a `CheckResponse`. */
+        CheckCallback: {
             /**
              * @description discriminator enum property added by openapi-typescript
              * @enum {string}
@@ -492,8 +492,8 @@ export interface components {
             /** @constant */
             qos?: 0;
         };
-        /** @description Asks the backend to identify a client that has no token. Respond with a `ConnectAnswer`. */
-        ConnectQuestion: {
+        /** @description Asks the backend to identify a client that has no token. Respond with a `ConnectResponse`. */
+        ConnectCallback: {
             /**
              * @description discriminator enum property added by openapi-typescript
              * @enum {string}
@@ -509,8 +509,8 @@ export interface components {
             name?: string;
             version?: string;
         };
-        /** @description A method call from a client. Respond with a `CallAnswer`. */
-        CallQuestion: {
+        /** @description A method call from a client. Respond with a `CallResponse`. */
+        CallCallback: {
             /**
              * @description discriminator enum property added by openapi-typescript
              * @enum {string}
@@ -534,9 +534,9 @@ export interface components {
         Claims: {
             [key: string]: unknown;
         };
-        Answer: components["schemas"]["AccessAnswer"] | components["schemas"]["CheckAnswer"] | components["schemas"]["ConnectAnswer"] | components["schemas"]["CallAnswer"];
+        CallbackResponse: components["schemas"]["AccessResponse"] | components["schemas"]["CheckResponse"] | components["schemas"]["ConnectResponse"] | components["schemas"]["CallResponse"];
         /** @description The response to a `join`, `history`, `send` or `presence` callback. */
-        AccessAnswer: {
+        AccessResponse: {
             allow: boolean;
             /**
              * Format: int64
@@ -545,7 +545,7 @@ export interface components {
             for_ms?: number;
         };
         /** @description The response to a `check` callback. */
-        CheckAnswer: {
+        CheckResponse: {
             allow: boolean;
             /** @description Replaces the message body, even if the value is `null`. */
             body?: unknown;
@@ -553,19 +553,19 @@ export interface components {
             reason?: string;
         };
         /** @description The response to a `connect` callback. */
-        ConnectAnswer: {
+        ConnectResponse: {
             allow: boolean;
             claims?: components["schemas"]["Claims"];
             /** @description Returned to a Centrifugo client in its connect reply. */
             data?: unknown;
         };
         /** @description The response to a `call` callback. */
-        CallAnswer: components["schemas"]["CallResult"] | components["schemas"]["CallRefusal"];
+        CallResponse: components["schemas"]["CallResult"] | components["schemas"]["CallRejection"];
         CallResult: {
             /** @description Any JSON value of up to 64 KB. */
             result: unknown;
         };
-        CallRefusal: {
+        CallRejection: {
             /** @description A string is returned to the client as the message of a `not_allowed` error. */
             error: string | components["schemas"]["CallError"];
         };
@@ -626,7 +626,7 @@ export interface operations {
             };
         };
     };
-    question: {
+    callback: {
         parameters: {
             query?: never;
             header: {
@@ -642,7 +642,7 @@ export interface operations {
         };
         requestBody: {
             content: {
-                "application/json": components["schemas"]["Question"];
+                "application/json": components["schemas"]["Callback"];
             };
         };
         responses: {
@@ -652,7 +652,7 @@ export interface operations {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["Answer"];
+                    "application/json": components["schemas"]["CallbackResponse"];
                 };
             };
             /** @description The callback is treated as failed. */

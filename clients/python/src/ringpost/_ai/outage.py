@@ -33,7 +33,7 @@ async def is_node_down(nodes: Nodes, url: str, room: str) -> bool:
         cluster = parse(await nodes.probe(url, Call("GET", path("cluster")), PROBE_TIMEOUT_S))
     except RingpostError as error:
         return isinstance(error.__cause__, httpx.ConnectError) and is_refused(error.__cause__)
-    if not cluster["majority"]:
+    if not cluster["quorum"]:
         return True
     try:
         if cluster["partitions"]["unavailable"]:

@@ -86,7 +86,7 @@ export async function watch(keys, draw) {
     const { nodes, addresses, ring, cluster: view } = await (await fetch(`/api/state?${query}`)).json();
     const { places = {}, ...circle } = ring ?? { digest: "", nodes: [], parts: [] };
     const members = new Map((view?.members ?? []).map((/** @type {Member} */ member) => [member.id, member]));
-    Object.assign(cluster, { nodes, addresses, members, ring: circle, hasQuorum: view?.majority !== false, isReachable: true });
+    Object.assign(cluster, { nodes, addresses, members, ring: circle, hasQuorum: view?.quorum !== false, isReachable: true });
     cluster.places = new Map([...cluster.places, ...Object.entries(places)]);
   } catch {
     cluster.isReachable = false;

@@ -211,11 +211,11 @@ export class Thread {
     const [from, origin] = [this.#user, originAt(this.#client.node)];
     const id = this.#chat.send({ text, ...origin }, { mentions: this.#mentionsIn(text) });
     const accepted = new Promise((resolve, reject) => {
-      this.#pendingReceipts.set(id, ({ error, copies }) => {
+      this.#pendingReceipts.set(id, ({ error, replicas }) => {
         this.#pendingReceipts.delete(id);
         if (error) return reject(error);
         resolve(undefined);
-        if (copies) this.#setNote(keyOf({ from, id }), `${copies === 1 ? "1 replica" : `${copies} replicas`} · ${duration(now() - origin.at)}`);
+        if (replicas) this.#setNote(keyOf({ from, id }), `${replicas === 1 ? "1 replica" : `${replicas} replicas`} · ${duration(now() - origin.at)}`);
       });
     });
     // The bubble already displays the error.

@@ -70,7 +70,7 @@ struct MemberLine<'a> {
     room: Cow<'a, str>,
     user: Cow<'a, str>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    rights: Option<Permissions>,
+    permissions: Option<Permissions>,
     #[serde(skip_serializing_if = "Option::is_none")]
     read: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -205,7 +205,7 @@ impl MemberLine<'_> {
             _ => return Err("`added_after` requires `added_ts`, and must be below 1000".to_owned()),
         };
         let record = MembershipRecord {
-            permissions: self.rights.unwrap_or_default(),
+            permissions: self.permissions.unwrap_or_default(),
             hides_history: self.history == Some(false),
             since,
             read: 0,
@@ -317,7 +317,7 @@ pub fn member_line(
         r#type: Kind::Member,
         room: room.into(),
         user: user.as_str().into(),
-        rights: Some(member.permissions).filter(|own| *own != Permissions::default()),
+        permissions: Some(member.permissions).filter(|own| *own != Permissions::default()),
         read,
         reader: (member.count > 0 && is_reader != read.is_some()).then_some(is_reader),
         history: member.hides_history.then_some(false),

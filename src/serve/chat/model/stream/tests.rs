@@ -12,7 +12,7 @@ const LIMITS: StreamLimits = StreamLimits {
     ids_max: 200,
     when_full: WhenFull::Reject,
 };
-const SHARES: Shares = Shares {
+const SHARES: Quotas = Quotas {
     node_percent: 100,
     inbox_percent: 30,
 };
@@ -55,7 +55,7 @@ fn offsets<'a>(entries: impl IntoIterator<Item = &'a Entry>) -> Vec<Offset> {
 fn users_have_an_inbox_quota_but_backends_do_not() {
     let mut stream = Stream::new(None, 0);
     for user in ["alice", "bob", "carol"] {
-        assert_eq!(fill(&mut stream, user), (30, Outcome::OverInboxShare));
+        assert_eq!(fill(&mut stream, user), (30, Outcome::OverInboxQuota));
     }
     assert_eq!(fill(&mut stream, "dave"), (10, Outcome::InboxFull));
     assert_eq!(fill(&mut stream, "backend"), (100, Outcome::InboxFull));

@@ -628,7 +628,7 @@ fn appends_to_unread_backend_messages_count_toward_the_inbox_quota() {
         node.world.config.inboxes.unread_max = 40;
         node.world.config.inboxes.unread_bytes_max = 128 * 1024;
         node.world.config.inboxes.ids_max = 1000;
-        node.world.config.shares.inbox_percent = 50;
+        node.world.config.quotas.inbox_percent = 50;
         let inbox = StreamKey::Inbox(UserId::new("bob").unwrap());
         let body = format!("{:?}", "a".repeat(bytes));
         let mut outcomes = Vec::new();
@@ -642,7 +642,7 @@ fn appends_to_unread_backend_messages_count_toward_the_inbox_quota() {
             outcomes.extend(node.send(&inbox, &[append]));
         }
         let mut expected = vec![Outcome::Done; fitting];
-        expected.resize(count, Outcome::OverInboxShare);
+        expected.resize(count, Outcome::OverInboxQuota);
         assert_eq!(outcomes, expected);
     }
 }

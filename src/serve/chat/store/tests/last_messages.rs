@@ -168,8 +168,8 @@ fn conversations_continue_on_a_node_filled_by_a_backend() {
 fn conversations_continue_on_a_node_filled_by_users() {
     let mut node = Node::new();
     let mut count = 0;
-    let mut outcome = Outcome::OverNodeShare;
-    while outcome == Outcome::OverNodeShare {
+    let mut outcome = Outcome::OverNodeQuota;
+    while outcome == Outcome::OverNodeQuota {
         (count, outcome) = node.fill(&format!("filler{count}"), count);
     }
     assert_eq!(outcome, Outcome::NodeFull);
@@ -196,9 +196,9 @@ fn last_messages_are_limited_by_quota_and_do_not_evict_other_users() {
     let after = node.world.budget.usage();
     assert!(after.history >= before.history, "{before:?} {after:?}");
     assert!(after.pinned - before.pinned <= BUDGET / 10);
-    assert_eq!(outcome, Outcome::OverNodeShare);
+    assert_eq!(outcome, Outcome::OverNodeQuota);
     // Otherwise two users could fill a node, if one takes over the last words of the other.
-    assert_eq!(node.send("ann", 50, 8000), Outcome::OverNodeShare);
+    assert_eq!(node.send("ann", 50, 8000), Outcome::OverNodeQuota);
     assert_eq!(node.send("bob", count, 8000), Outcome::Done);
 }
 
@@ -222,7 +222,7 @@ fn changes_to_last_messages_respect_the_quota_regardless_of_origin() {
         });
         let case = (kind, is_from_backend);
         let budget = &node.world.budget;
-        assert_eq!(rejection, Some(Outcome::OverNodeShare), "{case:?}");
+        assert_eq!(rejection, Some(Outcome::OverNodeQuota), "{case:?}");
         assert!(budget.usage().pinned - before <= BUDGET / 10, "{case:?}");
         drop(node.store);
         assert_eq!(pinned(budget, "ann"), 0, "{case:?}");
@@ -252,7 +252,7 @@ fn appending_to_a_backend_message_charges_its_full_size_to_the_user() {
     node.fill("ann", 1);
     assert_eq!(node.send("bob", 1, 10), Outcome::Done);
     let append = node.change(Append, "m", 1);
-    assert_eq!(node.deliver(0, append), Outcome::OverNodeShare);
+    assert_eq!(node.deliver(0, append), Outcome::OverNodeQuota);
 }
 
 #[test]
@@ -261,12 +261,12 @@ fn replies_shorter_messages_and_deletes_free_up_quota() {
     let (count, _) = node.fill("ann", 0);
     assert_eq!(node.send("ann", 0, 8000), Outcome::Done);
     assert_eq!(node.send("bob", 0, 10), Outcome::Done);
-    assert_eq!(node.fill("ann", count), (count + 1, Outcome::OverNodeShare));
+    assert_eq!(node.fill("ann", count), (count + 1, Outcome::OverNodeQuota));
     assert_eq!(node.send("ann", 1, 10), Outcome::Done);
-    assert_eq!(node.fill("ann", 20), (21, Outcome::OverNodeShare));
+    assert_eq!(node.fill("ann", 20), (21, Outcome::OverNodeQuota));
     let delete = node.change(Delete, "3", 0);
     assert_eq!(node.deliver(2, delete), Outcome::Done);
-    assert_eq!(node.fill("ann", 30), (31, Outcome::OverNodeShare));
+    assert_eq!(node.fill("ann", 30), (31, Outcome::OverNodeQuota));
 }
 
 #[test]
@@ -281,8 +281,8 @@ fn a_user_far_over_quota_can_still_free_memory() {
     };
     let _others: Vec<_> = replicas().chain(replicas()).chain(replicas()).collect();
     assert!(pinned(&node.world.budget, "ann") > 3 * BUDGET / 10);
-    assert_eq!(node.send("ann", 4, 10), Outcome::OverNodeShare);
-    assert_eq!(node.send("ann", 0, 8000), Outcome::OverNodeShare);
+    assert_eq!(node.send("ann", 4, 10), Outcome::OverNodeQuota);
+    assert_eq!(node.send("ann", 0, 8000), Outcome::OverNodeQuota);
     assert_eq!(node.send("ann", 0, 10), Outcome::Done);
     node.evict();
     assert_eq!(node.send("ann", 1, 10), Outcome::Done);

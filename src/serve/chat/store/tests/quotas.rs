@@ -53,7 +53,7 @@ impl Node {
         };
         let config = &mut world.config;
         (config.inboxes, config.rooms, config.conversations) = (limits, limits, limits);
-        config.shares.inbox_percent = 50;
+        config.quotas.inbox_percent = 50;
         let store = world.store();
         Self { world, store }
     }
@@ -191,7 +191,7 @@ fn a_flood_of_deletes_keeps_the_tally_bounded() {
 fn changes_to_archived_messages_count_toward_the_quota_until_removed() {
     // An edited message is history, so its sender waits for an eviction.
     for (kind, body, expected) in [
-        (Delete, "null".to_owned(), Outcome::OverNodeShare),
+        (Delete, "null".to_owned(), Outcome::OverNodeQuota),
         (Edit, text(5000), Outcome::Busy),
     ] {
         let mut node = Node::new(Budget::new(1_000_000, 10));
@@ -236,7 +236,7 @@ fn deleting_backend_messages_counts_toward_the_users_quota() {
         node.send(&lobby, change(Delete, &id, "null"))
     });
     let rejection = outcomes.find(|outcome| *outcome != Outcome::Done);
-    assert_eq!(rejection, Some(Outcome::OverNodeShare));
+    assert_eq!(rejection, Some(Outcome::OverNodeQuota));
 }
 
 #[test]

@@ -407,7 +407,7 @@ fn rows_count_toward_their_users_quota_until_they_are_deleted() {
         (size, size)
     );
     node.call(put("b", &text)).unwrap();
-    assert_eq!(node.call(put("c", &text)), Err(Outcome::OverNodeShare));
+    assert_eq!(node.call(put("c", &text)), Err(Outcome::OverNodeQuota));
     node.call(SetNote {
         user: user("bob"),
         ..put("c", &text)
@@ -443,10 +443,10 @@ fn a_user_at_the_quota_can_still_shrink_or_rewrite_a_row() {
     }
     // Replicas that arrive from other nodes can put a user over the quota.
     let _other = duplicate(node.view(&inbox()).replica);
-    assert_eq!(node.call(put("c", "1")), Err(Outcome::OverNodeShare));
+    assert_eq!(node.call(put("c", "1")), Err(Outcome::OverNodeQuota));
     assert_eq!(node.call(put("a", "1")), Ok(()));
     assert_eq!(node.call(put("b", &"x".repeat(4000))), Ok(()));
-    assert_eq!(node.call(put("a", "11")), Err(Outcome::OverNodeShare));
+    assert_eq!(node.call(put("a", "11")), Err(Outcome::OverNodeQuota));
 }
 
 #[test]

@@ -151,20 +151,20 @@ fn min_members_is_bounded() {
 fn replica_counts_are_bounded() {
     assert_rejected("replicas", "1 to 5", |config| config.replicas = 0);
     assert_rejected("replicas", "1 to 5", |config| config.replicas = 6);
-    assert_rejected("min-copies", "1 to --replicas, 2", |config| {
-        config.min_copies = MinCopies::Fixed(0);
+    assert_rejected("min-replicas", "1 to --replicas, 2", |config| {
+        config.min_replicas = MinReplicas::Fixed(0);
     });
-    assert_rejected("min-copies", "1 to --replicas, 2", |config| {
-        config.min_copies = MinCopies::Fixed(3);
+    assert_rejected("min-replicas", "1 to --replicas, 2", |config| {
+        config.min_replicas = MinReplicas::Fixed(3);
     });
-    assert_rejected("min-copies", "--replicas, 1", |config| {
+    assert_rejected("min-replicas", "--replicas, 1", |config| {
         config.replicas = 1;
-        config.min_copies = MinCopies::Fixed(2);
+        config.min_replicas = MinReplicas::Fixed(2);
     });
-    assert_accepted(|config| config.min_copies = MinCopies::Fixed(2));
+    assert_accepted(|config| config.min_replicas = MinReplicas::Fixed(2));
     assert_accepted(|config| {
         config.replicas = Config::REPLICAS_MAX;
-        config.min_copies = MinCopies::Fixed(Config::REPLICAS_MAX);
+        config.min_replicas = MinReplicas::Fixed(Config::REPLICAS_MAX);
     });
 }
 
@@ -176,8 +176,8 @@ fn an_inbox_fits_one_message_and_a_node_fits_one_inbox() {
     assert_rejected("max-inbox-bytes", "--max-message-bytes, 65536", |config| {
         config.inbox.bytes_max = 65535;
     });
-    assert_rejected("max-user-inbox-share", "1 to 100", |config| {
-        config.inbox.shares.inbox_percent = 101;
+    assert_rejected("max-user-inbox-quota", "1 to 100", |config| {
+        config.inbox.quotas.inbox_percent = 101;
     });
     assert_rejected(
         "max-node-inbox-bytes",

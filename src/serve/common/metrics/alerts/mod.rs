@@ -103,7 +103,7 @@ mod tests {
         fn ready() -> Self {
             let mut node = Self::default();
             node.readings.ready = true;
-            node.readings.has_majority = true;
+            node.readings.has_quorum = true;
             node
         }
 
@@ -175,7 +175,7 @@ mod tests {
             assert!(alerts[0].summary.contains(summary), "{alerts:?}");
         };
         check("not ready", |node| node.readings.ready = false);
-        check("a quorum", |node| node.readings.has_majority = false);
+        check("a quorum", |node| node.readings.has_quorum = false);
         check("has no link", |node| node.readings.members_suspect = 1);
         check("peer connections", |node| {
             node.counters.shared.peer_tls_errors.inc();

@@ -113,8 +113,8 @@ rules! {
             "{node} is not ready for clients",
             "The node is draining, has not found its cluster, is isolated from it, or is still \
              taking over partitions.";
-        RingpostNoMajority: critical after 1 min
-            of Compound("ringpost_has_majority == 0", no_quorum),
+        RingpostNoQuorum: critical after 1 min
+            of Compound("ringpost_has_quorum == 0", no_quorum),
             "{node} cannot reach a quorum of voters",
             "The node cannot store messages until enough voters return or are removed.";
         RingpostPartitionsUnavailable: critical after 1 min
@@ -156,8 +156,8 @@ rules! {
             of Above("ringpost_streams_under_replicated", 0.0),
             "{value} inboxes and rooms on {node} are under-replicated",
             "If the node fails now, accepted messages may be lost.";
-        RingpostPeersRefused: warning after 10 min of Compound(
-            "increase(ringpost_peers_refused_total[5m]) \
+        RingpostPeersRejected: warning after 10 min of Compound(
+            "increase(ringpost_peers_rejected_total[5m]) \
                 + increase(ringpost_peer_tls_errors_total[5m]) > 0",
             peers_rejected
         ),
@@ -254,8 +254,8 @@ rules! {
             of Increased("ringpost_log_lines_dropped_total", 10),
             "{node} is dropping log lines",
             "The node's standard error is closed or is being read too slowly.";
-        RingpostBackendUnanswered: critical after 5 min
-            of Increased("ringpost_access_unanswered_total", 2),
+        RingpostBackendUnresponsive: critical after 5 min
+            of Increased("ringpost_callbacks_failed_total", 2),
             "The backend at --access-url is not responding to {node}",
             "Client requests that depend on a callback are failing.";
         RingpostRoomMessagesDropped: warning after 10 min
@@ -269,11 +269,11 @@ rules! {
              behind.";
         RingpostFeedLags: warning after 2 min of Above("ringpost_feed_lag_seconds", 60.0),
             "The webhook is behind: an event on {node} has waited {duration}",
-            "The receiver is unreachable or too slow. Once the backlog reaches --max-feed-share, \
+            "The receiver is unreachable or too slow. Once the backlog reaches --max-feed-quota, \
              events from the busiest senders are dropped.";
         RingpostArchiveLags: warning after 2 min of Above("ringpost_archive_lag_seconds", 60.0),
             "The archive is behind: an event on {node} has waited {duration}",
-            "The database is unreachable or too slow. As the backlog nears --max-feed-share, \
+            "The database is unreachable or too slow. As the backlog nears --max-feed-quota, \
              writes to conversations fail, starting with the busiest senders.";
         RingpostArchiveLostWrites: critical after 2 min
             of Above("ringpost_archive_partitions_behind", 0.0),
@@ -314,7 +314,7 @@ fn not_ready(query: &mut Query) -> Option<Finding> {
 }
 
 fn no_quorum(query: &mut Query) -> Option<Finding> {
-    (query.value("ringpost_has_majority") == 0.0).then(Finding::default)
+    (query.value("ringpost_has_quorum") == 0.0).then(Finding::default)
 }
 
 fn link_down(query: &mut Query) -> Option<Finding> {
@@ -323,7 +323,7 @@ fn link_down(query: &mut Query) -> Option<Finding> {
 }
 
 fn peers_rejected(query: &mut Query) -> Option<Finding> {
-    let rejected = query.rate("ringpost_peers_refused_total");
+    let rejected = query.rate("ringpost_peers_rejected_total");
     above(rejected + query.rate("ringpost_peer_tls_errors_total"), 0.0)
 }
 

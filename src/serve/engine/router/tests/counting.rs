@@ -206,7 +206,7 @@ fn histograms_record_durations_by_path() {
             *seq,
             Duration::from_secs(2),
             ReplyBody::Appended {
-                copies: 2,
+                replicas: 2,
                 positions: Vec::new(),
                 outcomes: vec![Outcome::Done],
             },

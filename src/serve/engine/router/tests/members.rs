@@ -1217,7 +1217,7 @@ fn one_member_is_limited_to_a_quota_of_listeners() {
     for (percent, admitted) in [(25, 2), (5, 1)] {
         let mut chat = Chat::with_rooms(10, |node| {
             node.config.node.room.member_listeners_max = 100;
-            node.config.streams.shares.node_percent = percent;
+            node.config.streams.quotas.node_percent = percent;
         });
         let node = Arc::clone(&chat.pair.nodes[0]);
         let other = chat.pair.users[1].clone();

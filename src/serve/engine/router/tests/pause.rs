@@ -68,7 +68,7 @@ fn requests_are_stale_until_the_backlog_of_a_pause_is_read() {
     beat_for(&router, &clock, SECOND);
     assert!(!router.pause_detector.has_just_resumed());
     assert!(router.pause_detector.is_stale(before) && router.pause_detector.is_stale(in_backlog));
-    assert_eq!(router.counters().standstills.get(), 1);
+    assert_eq!(router.counters().process_pauses.get(), 1);
 }
 
 #[test]

@@ -254,7 +254,7 @@ fn full_queue_does_not_block_replication() {
     pair.run(Duration::from_secs(1));
     let counters = pair.nodes[0].counters();
     // The message was accepted without bypassing the follower, which now holds the inbox.
-    let counted = (counters.accepted.get(), counters.holders_passed_over.get());
+    let counted = (counters.accepted.get(), counters.replicas_passed_over.get());
     assert_eq!(counted, (1, 0));
     assert_eq!(pair.nodes[1].stats().stream_counts().held, 1);
 }

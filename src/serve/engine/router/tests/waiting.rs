@@ -43,7 +43,7 @@ impl Node {
     }
 
     /// Expires the node's lease, and runs until the node considers itself cut off.
-    fn lose_majority(&self) {
+    fn lose_quorum(&self) {
         let map_state = self.router.topology().map_state.clone();
         self.router.apply_map_state(MapState {
             lease_until: Duration::ZERO,
@@ -54,7 +54,7 @@ impl Node {
     }
 
     /// Republishes the partition map, which renews the lease, and runs for 4 s.
-    fn regain_majority(&self) {
+    fn regain_quorum(&self) {
         publish(map_of(&self.router), &[&self.router]);
         self.run(4 * SECOND);
     }
@@ -105,7 +105,7 @@ fn without_a_quorum_sessions_are_closed_unless_their_user_has_just_come_back() {
     let is_turned_away =
         |session: &Session| session.outbox().close_code() == Some(CloseCode::TryLater.number());
     let alice = node.session("alice");
-    node.lose_majority();
+    node.lose_quorum();
     assert!(!is_turned_away(&alice));
     node.run(7 * SECOND);
     assert!(is_turned_away(&alice));
@@ -127,7 +127,7 @@ fn unavailable_inbox_delivers_transient_messages_now_and_stored_ones_later() {
     let node = Node::new();
     let stored = message("stored", to_bob(), Qos::AtLeastOnce);
     node.router.send(&node.session("alice"), &stored);
-    node.lose_majority();
+    node.lose_quorum();
     let bob = node.session("bob");
     // The welcome has no epoch, because the inbox is unavailable.
     assert_eq!(drain_field(&bob, "/epoch"), [Value::Null]);
@@ -138,7 +138,7 @@ fn unavailable_inbox_delivers_transient_messages_now_and_stored_ones_later() {
     node.run(5 * SECOND);
     assert_eq!(node.nonce(&bob), nonce);
     assert_eq!(drain_field(&bob, "/id"), ["transient"]);
-    node.regain_majority();
+    node.regain_quorum();
     assert_eq!(drain_field(&bob, "/id"), ["stored"]);
 }
 
@@ -146,7 +146,7 @@ fn unavailable_inbox_delivers_transient_messages_now_and_stored_ones_later() {
 fn session_with_an_unknown_position_must_reconnect_after_an_outage() {
     for recovery in [Recovery::Partial, Recovery::AllOrNothing] {
         let node = Node::new();
-        node.lose_majority();
+        node.lose_quorum();
         let bob = node.router.open(SessionConfig {
             principal: Principal::without_token(user("bob")),
             onward: Box::default(),
@@ -158,7 +158,7 @@ fn session_with_an_unknown_position_must_reconnect_after_an_outage() {
             recovery,
         });
         assert_eq!(drain_field(&bob, "/recovered"), [Value::Null]);
-        node.regain_majority();
+        node.regain_quorum();
         assert_eq!(bob.outbox().close_code(), Some(CloseCode::Restart.number()));
     }
 }
@@ -166,7 +166,7 @@ fn session_with_an_unknown_position_must_reconnect_after_an_outage() {
 #[test]
 fn replays_lists_and_member_sends_fail_fast_while_unavailable() {
     let node = Node::new();
-    node.lose_majority();
+    node.lose_quorum();
     let bob = node.session("bob");
     let room = RoomName::new("lobby").unwrap();
     assert_eq!(drain_field(&bob, "/type"), ["welcome"]);
@@ -192,7 +192,7 @@ fn replays_lists_and_member_sends_fail_fast_while_unavailable() {
 #[test]
 fn subscriber_to_an_unavailable_room_receives_transient_messages_then_a_gap() {
     let node = Node::new();
-    node.lose_majority();
+    node.lose_quorum();
     let bob = node.session("bob");
     let room = RoomName::new("lobby").unwrap();
     assert_eq!(drain_field(&bob, "/type"), ["welcome"]);
@@ -207,7 +207,7 @@ fn subscriber_to_an_unavailable_room_receives_transient_messages_then_a_gap() {
     };
     send("transient", Qos::AtMostOnce);
     assert_eq!(drain_field(&bob, "/id"), ["transient"]);
-    node.regain_majority();
+    node.regain_quorum();
     assert_eq!(drain_field(&bob, "/code"), ["unknown"]);
     send("stored", Qos::AtLeastOnce);
     assert_eq!(drain_field(&bob, "/id"), ["stored"]);
@@ -218,7 +218,7 @@ fn unavailable_room_stays_joined_if_other_rooms_take_until_the_deadline() {
     let node = Node::new();
     // Only a user who has been turned away before may stay that long.
     node.session("bob");
-    node.lose_majority();
+    node.lose_quorum();
     node.run(7 * SECOND);
     let bob = node.session("bob");
     let rooms = ["a", "b"].map(|name| RoomName::new(name).unwrap());
@@ -235,7 +235,7 @@ fn unavailable_room_stays_joined_if_other_rooms_take_until_the_deadline() {
 #[test]
 fn each_room_reports_its_gap_if_it_recovers_right_after_the_receipt() {
     let node = Node::new();
-    node.lose_majority();
+    node.lose_quorum();
     let bob = node.session("bob");
     let rooms = ["a", "b"].map(|name| RoomName::new(name).unwrap());
     node.join(&bob, &rooms.each_ref(), None);
@@ -244,7 +244,7 @@ fn each_room_reports_its_gap_if_it_recovers_right_after_the_receipt() {
         drain_field(&bob, "/status").contains(&"joined".into())
     };
     assert!((0..100).find(tick_and_check_joined).is_some());
-    node.regain_majority();
+    node.regain_quorum();
     assert_eq!(drain_field(&bob, "/code"), ["unknown"; 2]);
 }
 

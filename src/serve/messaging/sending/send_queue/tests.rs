@@ -145,7 +145,7 @@ fn batches_messages_that_are_queued_together() {
         Outcome::Repeated,
     ];
     let body = ReplyBody::Appended {
-        copies: 2,
+        replicas: 2,
         positions: Vec::new(),
         outcomes: outcomes.clone(),
     };
@@ -187,7 +187,7 @@ fn immediately_resends_messages_behind_a_rejected_one() {
     send_queues.push(send_queue, messages, SendCondition::Always, None, at(1000));
     let all = sent(&mut send_queues);
     let body = ReplyBody::Appended {
-        copies: 2,
+        replicas: 2,
         positions: Vec::new(),
         outcomes: vec![
             Outcome::InboxFull,

@@ -45,7 +45,6 @@ pub struct MemberList<'a> {
 #[derive(Serialize, ToSchema)]
 struct MemberObject<'a> {
     user: &'a str,
-    #[serde(rename = "rights")]
     permissions: Permissions,
     read: PositionFields,
     /// The member cannot see, and so has not read, the messages up to this offset.
@@ -112,7 +111,6 @@ impl<'a> From<&'a Conversations> for RoomList<'a> {
 #[derive(Serialize, ToSchema)]
 struct UserRoom<'a> {
     room: &'a str,
-    #[serde(rename = "rights")]
     permissions: Permissions,
     /// The number of messages from other users after `read`, including any that are no longer
     /// stored. A streamed message counts at the position where it ended.
@@ -170,14 +168,14 @@ pub fn parse_member_options(body: &[u8]) -> Result<MemberOptions, Rejection> {
         return Ok(MemberOptions::default());
     }
     let fields = object(body)?;
-    fields.allow_only(&["rights", "history", "data"])?;
+    fields.allow_only(&["permissions", "history", "data"])?;
     options(&fields)
 }
 
 /// Parses the body of a backend request that adds and removes members. Unknown fields are rejected.
 pub fn parse_member_update(body: &[u8]) -> Result<MemberUpdate, Rejection> {
     let fields = object(body)?;
-    fields.allow_only(&["add", "remove", "rights", "history", "data"])?;
+    fields.allow_only(&["add", "remove", "permissions", "history", "data"])?;
     if fields.get("add")?.or(fields.get("remove")?).is_none() {
         return Err(bad("`add` or `remove` is required"));
     }
@@ -255,7 +253,7 @@ fn object(body: &[u8]) -> Result<Fields<'_>, Rejection> {
 
 fn options(fields: &Fields<'_>) -> Result<MemberOptions, Rejection> {
     Ok(MemberOptions {
-        permissions: enum_field(fields, "rights", r#""rw" or "r""#)?,
+        permissions: enum_field(fields, "permissions", r#""rw" or "r""#)?,
         history: fields.flag("history")?,
         data: data_field(fields)?,
     })
@@ -271,7 +269,7 @@ mod tests {
         assert_eq!(parse(""), Ok(MemberOptions::default()));
         let permissions = Some(Permissions::Read);
         let history = Some(false);
-        let parsed = parse(r#"{"rights":"r","history":false}"#);
+        let parsed = parse(r#"{"permissions":"r","history":false}"#);
         assert_eq!(
             parsed,
             Ok(MemberOptions {
@@ -282,8 +280,8 @@ mod tests {
         );
         for invalid in [
             "[]",
-            r#"{"rights":"w"}"#,
-            r#"{"rights":null}"#,
+            r#"{"permissions":"w"}"#,
+            r#"{"permissions":null}"#,
             r#"{"history":0}"#,
             r#"{"data":[]}"#,
             r#"{"add":[]}"#,

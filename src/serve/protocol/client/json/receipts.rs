@@ -62,7 +62,7 @@ pub struct Success {
     status: SuccessStatus,
     /// For `accepted`: the number of nodes that stored the message.
     #[serde(skip_serializing_if = "Option::is_none")]
-    copies: Option<u8>,
+    replicas: Option<u8>,
     #[schema(schema_with = duplicate)]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     duplicate: bool,
@@ -81,11 +81,12 @@ impl<'a> TryFrom<&'a Receipt> for Success {
     type Error = ErrorFields<'a>;
 
     fn try_from(receipt: &'a Receipt) -> Result<Self, ErrorFields<'a>> {
-        let (status, copies, duplicate) = match *receipt {
+        let (status, replicas, duplicate) = match *receipt {
             Receipt::Sent => (SuccessStatus::Sent, None, false),
-            Receipt::Accepted { copies, duplicate } => {
-                (SuccessStatus::Accepted, Some(copies), duplicate)
-            }
+            Receipt::Accepted {
+                replicas,
+                duplicate,
+            } => (SuccessStatus::Accepted, Some(replicas), duplicate),
             Receipt::Failed {
                 code,
                 ref message,
@@ -99,7 +100,7 @@ impl<'a> TryFrom<&'a Receipt> for Success {
         };
         Ok(Self {
             status,
-            copies,
+            replicas,
             duplicate,
         })
     }

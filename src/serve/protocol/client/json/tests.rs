@@ -671,8 +671,11 @@ fn receipts(ids: &[&str], receipt: Receipt) -> Reply {
     Reply::Receipts { ids, receipt }
 }
 
-fn accepted(copies: u8, duplicate: bool) -> Receipt {
-    Receipt::Accepted { copies, duplicate }
+fn accepted(replicas: u8, duplicate: bool) -> Receipt {
+    Receipt::Accepted {
+        replicas,
+        duplicate,
+    }
 }
 
 fn transient(to: Recipient, messages: &[(&str, &str)]) -> Outgoing {
@@ -758,11 +761,11 @@ fn encodes_receipts_in_the_documented_format() {
         ),
         (
             receipts(&["m1"], accepted(2, false)),
-            r#"{"type":"receipt","id":"m1","status":"accepted","copies":2}"#,
+            r#"{"type":"receipt","id":"m1","status":"accepted","replicas":2}"#,
         ),
         (
             receipts(&["m1"], accepted(1, true)),
-            r#"{"type":"receipt","id":"m1","status":"accepted","copies":1,"duplicate":true}"#,
+            r#"{"type":"receipt","id":"m1","status":"accepted","replicas":1,"duplicate":true}"#,
         ),
         (
             receipts(&["m1"], ErrorCode::Offline.into()),

@@ -65,10 +65,16 @@ fn assert_clean_fan_out(report: &Value, receivers: u64) {
     let total = |name: &str| number(report, &format!("/total/{name}"));
     let measured = |name: &str| number(report, &format!("/measured/{name}"));
     assert_eq!(total("failed"), 0, "{report}");
-    assert_eq!(total("unanswered"), 0, "{report}");
+    assert_eq!(total("pending"), 0, "{report}");
     assert_eq!(total("sent"), total("accepted"), "{report}");
     assert_eq!(total("sent") * receivers, total("delivered"), "{report}");
-    for counter in ["lost", "repeated", "redelivered", "out_of_order", "foreign"] {
+    for counter in [
+        "lost",
+        "duplicated",
+        "redelivered",
+        "out_of_order",
+        "foreign",
+    ] {
         assert_eq!(total(counter), 0, "{counter}: {report}");
     }
     for stage in ["sent", "accepted", "delivered"] {
@@ -284,7 +290,7 @@ fn duplicated_and_reordered_messages_are_counted() {
     let _permit = cluster_permit();
     let twice = |send: &Value| Action::Deliver(vec![message(send), message(send)]);
     let (code, report, _) = run_against(&node(twice), "2s");
-    let repeated = number(&report, "/total/repeated");
+    let repeated = number(&report, "/total/duplicated");
     assert!(code == 1 && repeated > 0, "{report}");
     assert_eq!(repeated, number(&report, "/total/delivered"));
     assert_eq!(number(&report, "/total/lost"), 0);
@@ -302,7 +308,7 @@ fn duplicated_and_reordered_messages_are_counted() {
         code == 1 && number(&report, "/total/out_of_order") > 0,
         "{report}"
     );
-    assert_eq!(number(&report, "/total/repeated"), 0);
+    assert_eq!(number(&report, "/total/duplicated"), 0);
 }
 
 #[test]

@@ -91,7 +91,8 @@ impl Node {
         }
         while let Some(request) = read_text_frame(&mut stream) {
             let id = &request["id"];
-            let accepted = json!({"type": "receipt", "id": id, "status": "accepted", "copies": 2});
+            let accepted =
+                json!({"type": "receipt", "id": id, "status": "accepted", "replicas": 2});
             let action = self.script.lock().unwrap()(&request);
             match action {
                 Action::Deliver(messages) => {

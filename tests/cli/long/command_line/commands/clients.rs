@@ -293,7 +293,7 @@ fn sent(request: &serde_json::Value) -> String {
 
 fn accepted(request: &serde_json::Value) -> String {
     format!(
-        r#"{{"type":"receipt","id":{},"status":"accepted","copies":2}}"#,
+        r#"{{"type":"receipt","id":{},"status":"accepted","replicas":2}}"#,
         request["id"]
     )
 }

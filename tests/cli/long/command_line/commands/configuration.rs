@@ -226,8 +226,8 @@ fn invalid_settings_exit_with_code_2_and_a_one_line_error() {
         ("--replicas 0", "--replicas = 0|1 to 5"),
         ("--replicas 256", "--replicas = 256|2^8"),
         (
-            "--replicas 1 --min-copies 2",
-            "--min-copies = 2|--replicas, 1",
+            "--replicas 1 --min-replicas 2",
+            "--min-replicas = 2|--replicas, 1",
         ),
         (
             "--max-inbox-bytes 65535",

@@ -160,7 +160,7 @@ fn status_suggests_a_forced_removal_that_restores_the_quorum() {
     assert_eq!(code, 0, "{out}{error}");
     wait_until(scaled(TIMEOUT), "n1 has a quorum on its own", || {
         let view = cluster.nodes[0].view().unwrap().0;
-        view["majority"] == true && view["voters"] == json!(["n1"]) && view["absent"] == json!([])
+        view["quorum"] == true && view["voters"] == json!(["n1"]) && view["absent"] == json!([])
     });
 }
 

@@ -30,7 +30,7 @@ async fn reaches_the_owner_from_any_node_and_delivers_the_body_verbatim() {
     let options = SendOptions::at_most_once().id("m1");
     let to = Recipient::user("bob");
     let receipt = with_timeout("the receipt", alice.send(&to, &body, options)).await;
-    assert_eq!(receipt.unwrap().copies, 0);
+    assert_eq!(receipt.unwrap().replicas, 0);
     let message = message(&bob).await;
     assert_eq!(message.body, body.get());
     assert_eq!((message.id.as_str(), message.position), ("m1", None));

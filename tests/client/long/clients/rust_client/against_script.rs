@@ -47,7 +47,7 @@ async fn retries_stored_messages_in_order_before_new_ones() {
     }
     for receipt in receipts {
         let receipt = with_timeout("a receipt", receipt).await.unwrap();
-        assert_eq!((receipt.copies, receipt.duplicate), (2, false));
+        assert_eq!((receipt.replicas, receipt.duplicate), (2, false));
     }
     assert_eq!(client.stats().reconnects, 1);
 }

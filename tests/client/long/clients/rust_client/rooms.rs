@@ -16,7 +16,7 @@ fn lobby() -> Recipient {
 /// Sends a message and returns the number of nodes that store it.
 async fn send(client: &Client, to: &Recipient, body: &str, options: SendOptions) -> u32 {
     let receipt = with_timeout("a receipt", client.send(to, body, options)).await;
-    receipt.unwrap().copies
+    receipt.unwrap().replicas
 }
 
 async fn join(client: &Client, room: &str) -> Joined {

@@ -216,7 +216,7 @@ pub fn message(id: &str, offset: Option<u64>) -> Value {
 }
 
 pub fn accepted(id: &str) -> Value {
-    json!({"type": "receipt", "id": id, "status": "accepted", "copies": 2})
+    json!({"type": "receipt", "id": id, "status": "accepted", "replicas": 2})
 }
 
 pub fn failed(id: &str, code: &str) -> Value {

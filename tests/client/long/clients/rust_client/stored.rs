@@ -20,7 +20,7 @@ fn with_id(id: &str) -> SendOptions {
 async fn send(client: &Client, body: &str, options: SendOptions) -> (u32, bool) {
     let receipt = with_timeout("a receipt", client.send(&bob(), body, options)).await;
     let receipt = receipt.unwrap();
-    (receipt.copies, receipt.duplicate)
+    (receipt.replicas, receipt.duplicate)
 }
 
 fn accepted(duplicate: bool) -> (u32, bool) {

@@ -137,7 +137,7 @@ fn a_stale_disk_does_not_undo_a_removal_whose_tombstone_expired() {
     wait_until(3 * TIMEOUT, "the tombstone has expired", || {
         cluster
             .running()
-            .all(|node| node.metric("ringpost_removal_marks") == 0)
+            .all(|node| node.metric("ringpost_tombstones") == 0)
     });
     send(node, "shop", &json!({"user": bob}), "later");
     start(&mut cluster, &[1]);

@@ -57,7 +57,10 @@ fn a_slow_node_loses_its_partitions_until_it_is_stable() {
         },
     );
     cluster.nodes[0].wait_for_log("n3 is slow: other nodes take over its partitions");
-    assert_eq!(cluster.nodes[0].metric("ringpost_members_unsteady"), 1);
+    assert_eq!(
+        cluster.nodes[0].metric("ringpost_members_slow_or_flapping"),
+        1
+    );
     let view = cluster.nodes[0].view().expect("the node responds").0;
     let warning = "n3 is slow, and gets its partitions back once it is stable";
     assert_eq!(view["warnings"][0], warning);
@@ -70,7 +73,10 @@ fn a_slow_node_loses_its_partitions_until_it_is_stable() {
 fn a_node_loses_its_partitions_after_three_crashes_until_it_is_stable() {
     let (mut cluster, users) = cluster_with_messages();
     for _ in 0..3 {
-        assert_eq!(cluster.nodes[0].metric("ringpost_members_unsteady"), 0);
+        assert_eq!(
+            cluster.nodes[0].metric("ringpost_members_slow_or_flapping"),
+            0
+        );
         cluster.nodes[2].signal(Signal::Kill);
         cluster.nodes[2].start();
         cluster.wait_agreed(scaled(TIMEOUT));

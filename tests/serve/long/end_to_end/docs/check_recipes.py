@@ -263,7 +263,7 @@ class Files(InRoom):
         self.assertEqual(requests.get(url, timeout=TIMEOUT_S).status_code, 404)
 
     def test_upload_requires_write_permission(self):
-        self.add(self.bob, rights="r")
+        self.add(self.bob, permissions="r")
         for user in (self.bob, self.eve):
             self.assertRejected(files.begin_upload, token(user), self.room)
 
@@ -348,23 +348,23 @@ class Threads(InRoom):
         self.assertRejected(self.open, self.eve)
 
     def test_thread_permissions_follow_the_parent_room(self):
-        self.add(self.bob, rights="r")
+        self.add(self.bob, permissions="r")
         thread = self.open(self.bob)
-        self.assertEqual(chat.rights_of(self.bob, thread), "r")
+        self.assertEqual(chat.permissions_of(self.bob, thread), "r")
         threads.set_member(self.room, self.bob, "rw")
-        self.assertEqual(chat.rights_of(self.bob, thread), "rw")
+        self.assertEqual(chat.permissions_of(self.bob, thread), "rw")
         threads.set_member(self.room, self.bob, None)
         self.assertEqual(chat.rooms_of(self.bob), {})
 
     def test_a_member_who_is_removed_while_opening_a_thread_is_not_left_in_it(self):
-        set_rights = threads.set_rights
+        set_permissions = threads.set_permissions
 
-        def after_a_removal(room, user, rights):
-            if user == self.bob and rights:
+        def after_a_removal(room, user, permissions):
+            if user == self.bob and permissions:
                 threads.set_member(self.room, self.bob, None)
-            set_rights(room, user, rights)
+            set_permissions(room, user, permissions)
 
-        with mock.patch.object(threads, "set_rights", after_a_removal):
+        with mock.patch.object(threads, "set_permissions", after_a_removal):
             self.open(self.bob)
         self.assertEqual(chat.rooms_of(self.bob), {})
 

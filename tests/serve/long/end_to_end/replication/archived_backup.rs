@@ -168,7 +168,7 @@ fn list(node: &Node, user: &str) -> Value {
     for room in rooms.as_array_mut().expect("a list") {
         room["last"] = room["last"]["id"].take();
     }
-    let fields = ["room", "unread", "mentions", "rights", "data", "last"];
+    let fields = ["room", "unread", "mentions", "permissions", "data", "last"];
     table(&rooms, &fields)
 }
 
@@ -185,7 +185,7 @@ fn content(node: &Node, room: &str) -> Value {
     let fields = ["from", "id", "ts", "body", "state", "reactions", "mentions"];
     json!([
         table(&messages.into(), &fields),
-        table(&members, &["user", "rights", "data", "read"]),
+        table(&members, &["user", "permissions", "data", "read"]),
     ])
 }
 
@@ -224,7 +224,7 @@ const ROOMS: [&str; 4] = ["ticket", "long", "changed", "empty"];
 
 fn fill(node: &Node) {
     open_ticket(node, "ticket");
-    let reader = json!({"rights": "r", "data": {"role": "auditor"}});
+    let reader = json!({"permissions": "r", "data": {"role": "auditor"}});
     call(node, "PUT", "rooms/ticket/members/cy", &reader);
 
     // It spans several parts, and Bob's read position is before the messages that a load returns.
@@ -609,7 +609,7 @@ fn an_import_reports_every_line_that_it_ignores() {
     // A line that has changed does not hold up the new ones, although the room is in memory.
     assert_eq!(ids(node, "rooms/fresh"), json!(["m0"]));
     let mut longer = conversation("fresh", "eve", 3);
-    (longer[0]["rights"], longer[1]["body"]) = ("r".into(), "changed".into());
+    (longer[0]["permissions"], longer[1]["body"]) = ("r".into(), "changed".into());
     assert_ignored(&import(&cluster, &json_lines(&longer)), &[1, 2], "differs");
     assert_eq!(ids(node, "rooms/fresh"), json!(["m0", "m1", "m2"]));
     import(&cluster, &json_lines(&conversation("fresh", "eve", 2))).succeeded();
@@ -757,12 +757,22 @@ fn adding_an_imported_member_again_blocks_an_import_only_if_it_changes_something
     import(&cluster, &lines(2)).succeeded();
     for (count, args) in [(3, &[][..]), (4, &["--replace"])] {
         add_members(node, "r", &["ann".into(), "bob".into()]);
-        call(node, "PUT", "rooms/r/members/ann", &json!({"rights": "rw"}));
+        call(
+            node,
+            "PUT",
+            "rooms/r/members/ann",
+            &json!({"permissions": "rw"}),
+        );
         import_with(&cluster, &lines(count), args).succeeded();
         let unread = ["ann", "bob"].map(|user| list(node, user)[0][1].clone());
         assert_eq!(unread, [count - 1, 0]);
     }
-    call(node, "PUT", "rooms/r/members/ann", &json!({"rights": "r"}));
+    call(
+        node,
+        "PUT",
+        "rooms/r/members/ann",
+        &json!({"permissions": "r"}),
+    );
     import_with(&cluster, &lines(4), &["--replace"]).failed_with("written to");
 }
 

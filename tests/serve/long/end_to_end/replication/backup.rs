@@ -311,7 +311,10 @@ fn a_0_2_0_backup_restores_acks_members_changes_and_removals() {
         ])
     );
     assert_eq!(
-        table(&get("rooms/ticket/members")["members"], &["user", "rights"]),
+        table(
+            &get("rooms/ticket/members")["members"],
+            &["user", "permissions"]
+        ),
         json!([["ann", "rw"], ["cy", "rw"], ["dee", "r"]])
     );
     // Cy has read the first message, and deleted messages do not count as unread.
@@ -505,7 +508,7 @@ fn backing_up_the_last_survivor_requires_allow_incomplete_even_after_a_restart()
     old.nodes[1].signal(Signal::Kill);
     old.nodes[2].signal(Signal::Kill);
     let save = |node: &Node, file: &Path| {
-        wait_not_ready(node, "no majority");
+        wait_not_ready(node, "no quorum");
         save_incomplete(node, file);
     };
     let files = ["running", "restarted"].map(|name| dir.0.join(name));
@@ -621,7 +624,7 @@ fn a_block_is_rejected_for_invalid_json_or_without_a_quorum() {
     expect(block(r#"1,"from":"admin""#), 400, "not valid JSON");
     cluster.nodes[1].signal(Signal::Kill);
     cluster.nodes[0].wait_cut_off();
-    expect(block("1"), 503, "no majority");
+    expect(block("1"), 503, "no quorum");
 }
 
 #[test]

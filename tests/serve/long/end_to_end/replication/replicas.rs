@@ -1,4 +1,4 @@
-//! The guarantees behind `accepted` and `recovered` while nodes are absent: `--min-copies auto`,
+//! The guarantees behind `accepted` and `recovered` while nodes are absent: `--min-replicas auto`,
 //! restarts, drains and disk failures.
 
 use std::time::Duration;
@@ -32,7 +32,7 @@ fn users() -> impl Iterator<Item = String> {
 /// Sends a message to every user via the HTTP API, and asserts that each is accepted with this
 /// number of replicas.
 #[track_caller]
-fn send_to_all(node: &Node, id: &str, copies: u64) {
+fn send_to_all(node: &Node, id: &str, replicas: u64) {
     let message = |user| json!({"from": "shop", "to": {"user": user}, "id": id, "body": 1});
     let batch = Value::Array(users().map(message).collect()).to_string();
     let headers = [("Content-Type", "application/json")];
@@ -40,7 +40,7 @@ fn send_to_all(node: &Node, id: &str, copies: u64) {
     let receipts = response.expect("the node responds").json();
     for receipt in receipts.as_array().expect("a list") {
         assert_eq!(receipt["status"], "accepted", "{receipt}");
-        assert_eq!(receipt["copies"], copies, "{receipt}");
+        assert_eq!(receipt["replicas"], replicas, "{receipt}");
     }
 }
 
@@ -100,7 +100,7 @@ fn an_isolated_node_is_unready_and_accepts_nothing_until_the_others_return() {
     let (mut bob, _) = Client::welcomed(&url);
     assert_eq!(bob.store_accepted(&user, "before", "1"), 2);
     let url = url + &Position::of(&bob.expect_messages(&["before"])[0]).query();
-    assert_eq!(cluster.nodes[0].metric("ringpost_min_copies"), 2);
+    assert_eq!(cluster.nodes[0].metric("ringpost_min_replicas"), 2);
 
     for node in &mut cluster.nodes[1..] {
         node.signal(Signal::Stop);
@@ -130,7 +130,7 @@ fn sends_survive_a_failover_and_a_dead_node_stops_counting_after_max_absence() {
     kill(&mut cluster, &[2]);
     send_to_all(&cluster.nodes[0], "during", 2);
     wait_until(settle_timeout(), "one replica is enough", || {
-        cluster.nodes[0].metric("ringpost_min_copies") == 1
+        cluster.nodes[0].metric("ringpost_min_replicas") == 1
     });
     drain(&mut cluster, 1);
     cluster.wait_settled(settle_timeout());
@@ -140,13 +140,13 @@ fn sends_survive_a_failover_and_a_dead_node_stops_counting_after_max_absence() {
 #[test]
 fn drained_nodes_do_not_count_until_they_return() {
     let mut cluster = Cluster::of(3, &LONG_TIMEOUT);
-    let min_copies = |cluster: &Cluster| cluster.nodes[0].metric("ringpost_min_copies");
+    let min_replicas = |cluster: &Cluster| cluster.nodes[0].metric("ringpost_min_replicas");
     drain(&mut cluster, 2);
     wait_until(TIMEOUT, "only two nodes are counted", || {
-        min_copies(&cluster) == 1
+        min_replicas(&cluster) == 1
     });
     restart(&mut cluster, &[2]);
-    assert_eq!(min_copies(&cluster), 2);
+    assert_eq!(min_replicas(&cluster), 2);
     drain(&mut cluster, 2);
     drain(&mut cluster, 1);
     cluster.wait_settled(settle_timeout());
@@ -164,7 +164,7 @@ fn nodes_stopped_one_by_one_regain_a_quorum_without_the_last() {
     }
     cluster.start_in_order(&[2, 1]);
     wait_until(settle_timeout(), "n2 and n3 have a quorum", || {
-        cluster.nodes[1].metric("ringpost_has_majority") == 1
+        cluster.nodes[1].metric("ringpost_has_quorum") == 1
     });
     restart(&mut cluster, &[0]);
     assert_eq!(resume_all(&cluster.nodes[1], &positions, &[]), USERS);

@@ -75,7 +75,7 @@ fn each_message_needs_its_senders_permission_even_in_a_passive_room() {
     let (cluster, _keys) = start(reserved, RULES);
     let node = &cluster.nodes[0];
     add(node, "team", "ann", &json!({}));
-    add(node, "team", "bob", &json!({"rights": "r"}));
+    add(node, "team", "bob", &json!({"permissions": "r"}));
     add(node, "news", "ann", &json!({}));
     wait_until(3 * TIMEOUT, "both rooms are passive", || {
         node.metric("ringpost_conversations_passive") == 2

@@ -83,7 +83,7 @@ fn writes_that_reach_a_paused_node_are_rejected_but_later_ones_succeed() {
     assert_eq!(receive(&mut centrifugo).json()["error"]["code"], 100);
     assert_eq!(receive(&mut read).status, 200);
     assert_eq!(node.metric("ringpost_api_stale_calls_total"), 6);
-    assert_eq!(node.metric("ringpost_standstills_total"), 1);
+    assert_eq!(node.metric("ringpost_process_pauses_total"), 1);
 
     wait_until(TIMEOUT, "the node accepts writes again", || {
         send(node, &to_lobby("after")).0 == 200

@@ -15,7 +15,7 @@ fn every_node_accepts_messages_for_any_user() {
         for (index, node) in cluster.nodes.iter().enumerate() {
             let stored = format!("kept-{owner}-{index}");
             let (status, receipt) = send(node, &message("shop", &bob, &stored, &json!([1, "é"])));
-            let accepted = json!({"type":"receipt","id":stored,"status":"accepted","copies":2});
+            let accepted = json!({"type":"receipt","id":stored,"status":"accepted","replicas":2});
             assert_eq!((status, receipt), (200, accepted));
             let transient = format!("unkept-{owner}-{index}");
             let mut transient_message = message("shop", &bob, &transient, &json!(index));
@@ -199,7 +199,7 @@ fn a_full_inbox_gets_507() {
 #[test]
 fn a_message_that_cannot_be_stored_in_time_gets_503_or_504() {
     let timeouts = ["--request-timeout", "1s"];
-    let alone = Cluster::of(1, &[&timeouts[..], &["--min-copies", "2"]].concat());
+    let alone = Cluster::of(1, &[&timeouts[..], &["--min-replicas", "2"]].concat());
     let response = call(
         &alone.nodes[0],
         "POST",

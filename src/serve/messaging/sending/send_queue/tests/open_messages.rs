@@ -101,7 +101,7 @@ impl Owner {
         });
         ReplyBody::Appended {
             outcomes: outcomes.collect(),
-            copies: 1,
+            replicas: 1,
             positions: Vec::new(),
         }
     }

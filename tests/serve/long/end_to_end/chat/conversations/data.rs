@@ -128,7 +128,7 @@ fn member_data_is_replaced_whole_and_removed_with_the_membership() {
         (object_of(1025), "413 too_large"),
         (json!("Bob"), "400 bad_request"),
     ] {
-        let options = json!({"rights": "r", "data": invalid});
+        let options = json!({"permissions": "r", "data": invalid});
         assert_eq!(rejection(one, "PUT", member, &options), expected);
         let update = json!({"add": ["dan"], "remove": ["cy"], "data": invalid});
         assert_eq!(
@@ -136,8 +136,8 @@ fn member_data_is_replaced_whole_and_removed_with_the_membership() {
             expected
         );
     }
-    assert_eq!(entry(one, "bob")["rights"], "rw");
-    ok(one, "PUT", member, &json!({"rights": "r"}));
+    assert_eq!(entry(one, "bob")["permissions"], "rw");
+    ok(one, "PUT", member, &json!({"permissions": "r"}));
     assert_eq!(all(&mut sessions[1]), json!([{}, data, guest]));
 
     ok(one, "PUT", "rooms/r/members/cy", &json!({"data": {}}));
@@ -152,7 +152,12 @@ fn prefs_are_ordered_private_and_removed_with_the_membership() {
     let one = &cluster.nodes[0];
     let two = &cluster.nodes[1];
     add_members(one, &["bob"]);
-    ok(one, "PUT", "rooms/r/members/ann", &json!({"rights": "r"}));
+    ok(
+        one,
+        "PUT",
+        "rooms/r/members/ann",
+        &json!({"permissions": "r"}),
+    );
     let defaults = json!({"alerts": "all", "data": {}});
     assert_eq!(entry(one, "ann")["prefs"], defaults);
     let mut sessions = [session_at(one, "ann"), session_at(two, "ann")];
@@ -215,7 +220,7 @@ fn prefs_are_ordered_private_and_removed_with_the_membership() {
     assert!(members.contains("ann") && !members.contains("draft"));
     assert_eq!(entry(one, "bob")["prefs"], defaults);
 
-    let options = json!({"rights": "rw", "data": {"name": "Ann"}});
+    let options = json!({"permissions": "rw", "data": {"name": "Ann"}});
     ok(two, "PUT", "rooms/r/members/ann", &options);
     assert_eq!(ok(two, "PATCH", PREFS, &json!({})), response);
     ok_no_body(one, "DELETE", "rooms/r/members/ann");

@@ -91,12 +91,12 @@ fn members_list_their_rooms_and_advance_their_read_positions() {
         two,
         "PUT",
         "rooms/a/members/cy",
-        &json!({"rights": "r", "history": false}),
+        &json!({"permissions": "r", "history": false}),
     );
     ok_no_body(three, "PUT", "rooms/a/members/cy");
     let hidden = &ok_no_body(two, "GET", "users/cy/rooms")["rooms"][0];
     assert_eq!(
-        (&hidden["rights"], &hidden["last"]),
+        (&hidden["permissions"], &hidden["last"]),
         (&json!("r"), &Value::Null)
     );
     for (room, id) in [("a", "a1"), ("a", "a2"), ("b", "b1")] {
@@ -266,7 +266,7 @@ fn member_endpoints_return_counts_and_pages() {
     let cluster = Cluster::of(1, &["--max-room-members", "2"]);
     let node = &cluster.nodes[0];
     let update = |add: &[&str], remove: &[&str]| {
-        let body = json!({"add": add, "remove": remove, "rights": "r", "history": false});
+        let body = json!({"add": add, "remove": remove, "permissions": "r", "history": false});
         call(node, "PATCH", "rooms/a/members", &body)
     };
     send(node, "shop", "a", "hidden");
@@ -276,7 +276,7 @@ fn member_endpoints_return_counts_and_pages() {
 
     let first = ok_no_body(node, "GET", "rooms/a/members?limit=1");
     assert_eq!(first["count"], 2);
-    assert_eq!(pluck(&first["members"], "rights"), json!(["r"]));
+    assert_eq!(pluck(&first["members"], "permissions"), json!(["r"]));
     let next = first["next"].as_str().expect("another page");
     let second = ok_no_body(
         node,

@@ -166,7 +166,7 @@ fn lists_show_passive_rooms_unchanged_and_activate_nothing() {
     for room in ["a", "b", "c"] {
         chat.create(room);
     }
-    chat.add("empty", "ann", &json!({"rights": "r"}));
+    chat.add("empty", "ann", &json!({"permissions": "r"}));
     chat.add("secret", "bob", &Value::Null);
     ok(node, "PATCH", "rooms/b/data", &json!({"title": "Tea"}));
     let list = || ok_no_body(node, "GET", "users/ann/rooms")["rooms"].clone();
@@ -174,7 +174,13 @@ fn lists_show_passive_rooms_unchanged_and_activate_nothing() {
     chat.wait_passive();
     let activations = chat.activations();
     for field in [
-        "room", "rights", "unread", "read", "data", "added_ts", "last",
+        "room",
+        "permissions",
+        "unread",
+        "read",
+        "data",
+        "added_ts",
+        "last",
     ] {
         assert_eq!(pluck(&list(), field), pluck(&before, field));
     }
@@ -271,9 +277,13 @@ fn a_passive_membership_grants_its_permissions() {
         chat.create(room);
     }
     chat.send("late", "hidden");
-    chat.add("late", "ann", &json!({"rights": "r", "history": false}));
+    chat.add(
+        "late",
+        "ann",
+        &json!({"permissions": "r", "history": false}),
+    );
     chat.send("late", "shown");
-    chat.add("reader", "ann", &json!({"rights": "r"}));
+    chat.add("reader", "ann", &json!({"permissions": "r"}));
     chat.add("secret", "bob", &Value::Null);
     chat.wait_passive();
 
@@ -317,7 +327,7 @@ fn a_passive_membership_grants_its_permissions() {
 fn a_passive_membership_bars_a_reader_from_an_open_room() {
     let chat = Chat::open(2, "300ms");
     for room in ["stored", "transient"] {
-        chat.add(room, "ann", &json!({"rights": "r"}));
+        chat.add(room, "ann", &json!({"permissions": "r"}));
     }
     chat.wait_passive();
     let mut ann = chat.connect("ann");

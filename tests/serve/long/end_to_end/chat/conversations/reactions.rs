@@ -145,7 +145,12 @@ fn a_rejected_reaction_changes_nothing() {
         "rooms/r/members/bob",
         &json!({"history": false}),
     );
-    ok(one, "PUT", "rooms/r/members/cy", &json!({"rights": "r"}));
+    ok(
+        one,
+        "PUT",
+        "rooms/r/members/cy",
+        &json!({"permissions": "r"}),
+    );
     for id in ["five", "twenty", "deleted"] {
         post(one, "ann", json!({"id": id, "body": 1}));
     }

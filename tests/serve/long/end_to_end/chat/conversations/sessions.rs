@@ -118,7 +118,7 @@ fn membership_grants_access_and_its_changes_are_events() {
         assert_eq!((added, start.is_some()), (member(user, true), is_own));
     };
     added(&mut bob, "bob", true);
-    let options = json!({"rights": "r", "history": false});
+    let options = json!({"permissions": "r", "history": false});
     ok(node, "PUT", &format!("rooms/{room}/members/ann"), &options);
     assert_eq!(outcome(&send_request(&mut ann, say("no"))), "not_allowed");
     assert_eq!(outcome(&send_request(&mut ann, join.clone())), "joined");

@@ -133,7 +133,7 @@ fn a_slow_reader_gets_all_messages_of_a_full_inbox_in_order() {
     let flags = [
         "--max-inbox-bytes",
         "2000000",
-        "--max-user-inbox-share",
+        "--max-user-inbox-quota",
         "100",
     ];
     let cluster = Cluster::of(2, &flags);

@@ -70,7 +70,7 @@ fn acked_messages_are_evicted_and_unread_ones_are_kept() {
     for node in &cluster.nodes {
         wait_within_budget(node);
         assert!(node.metric("ringpost_history_evicted_total") > 0);
-        assert!(node.metric("ringpost_promised_bytes") < BUDGET / 4);
+        assert!(node.metric("ringpost_pinned_bytes") < BUDGET / 4);
     }
     for (reader, user) in readers.iter_mut().zip(&users) {
         let ids = stored(reader, "inbox");

@@ -77,7 +77,7 @@ fn the_owner_does_not_resend_to_a_slow_guest() {
     let flags = [
         "--max-inbox-bytes",
         "16777216",
-        "--max-user-inbox-share",
+        "--max-user-inbox-quota",
         "100",
         "--heartbeat-interval",
         "10m",

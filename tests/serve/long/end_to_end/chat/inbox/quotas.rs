@@ -33,7 +33,7 @@ fn a_sender_is_limited_to_its_memory_quota_and_others_can_still_send() {
             .sum::<u64>()
     };
     assert_eq!(
-        metric("ringpost_messages_over_share_total"),
+        metric("ringpost_messages_over_quota_total"),
         rejected.len() as u64
     );
     assert_eq!(metric("ringpost_messages_inbox_full_total"), 0);

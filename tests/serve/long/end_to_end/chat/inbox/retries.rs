@@ -28,7 +28,7 @@ fn a_retry_gets_the_same_receipt_and_is_stored_once() {
     assert!(receipt.get("duplicate").is_none(), "{receipt}");
     for sender in &mut senders {
         let again = retry(sender, &bob, "m1", "2");
-        assert_eq!(again["copies"], receipt["copies"], "{again}");
+        assert_eq!(again["replicas"], receipt["replicas"], "{again}");
     }
     // IDs are scoped to the sender.
     other.store_accepted(&bob, "m1", "3");

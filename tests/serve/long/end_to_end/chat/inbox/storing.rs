@@ -14,7 +14,7 @@ fn a_message_is_stored_unless_its_qos_is_0() {
     let mut devices = [0, 1].map(|index| session_at(&cluster, index, &bob, "").0);
     alice.send_stored(&bob, "kept", "[1, 2]");
     let receipt = alice.text(TIMEOUT).expect("a receipt arrives");
-    let expected = r#"{"type":"receipt","id":"kept","status":"accepted","copies":2}"#;
+    let expected = r#"{"type":"receipt","id":"kept","status":"accepted","replicas":2}"#;
     assert_eq!(receipt, expected);
     let mut seen = Vec::new();
     for device in &mut devices {
@@ -81,7 +81,7 @@ fn a_receipt_reports_the_replica_count() {
     let mut cluster =
         Cluster::reserve(3)
             .with_seeds(2)
-            .with(&["--replicas", "3", "--min-copies", "2"]);
+            .with(&["--replicas", "3", "--min-replicas", "2"]);
     cluster.start_in_order(&[0, 1]);
     cluster.wait_settled(3 * TIMEOUT);
     let (mut alice, _) = session_at(&cluster, 0, "alice", "");
@@ -98,7 +98,7 @@ fn a_receipt_reports_the_replica_count() {
 
 #[test]
 fn an_in_flight_message_is_not_accepted_if_too_few_nodes_remain() {
-    let flags = ["--replicas=3", "--min-copies=3", "--request-timeout=6s"];
+    let flags = ["--replicas=3", "--min-replicas=3", "--request-timeout=6s"];
     let mut cluster = Cluster::of(3, &flags);
     let bob = cluster.user_of(0, "bob");
     let (mut alice, _) = session_at(&cluster, 0, "alice", "");
@@ -117,7 +117,7 @@ fn an_in_flight_message_is_not_accepted_if_too_few_nodes_remain() {
     cluster.nodes[1].signal(Signal::Continue);
     cluster.wait_settled(3 * TIMEOUT);
     let again = alice.store(&bob, "m2", "1");
-    assert_eq!(again["copies"], 3, "{again}");
+    assert_eq!(again["replicas"], 3, "{again}");
     bob_session.assert_quiet_and_alive();
 }
 

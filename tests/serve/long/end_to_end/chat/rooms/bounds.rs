@@ -199,7 +199,7 @@ fn backends_send_to_rooms_through_any_node() {
                 let mut receipt = json!({"type":"receipt","id":id,"status":"sent"});
                 if qos == 1 {
                     receipt["status"] = json!("accepted");
-                    receipt["copies"] = json!(2);
+                    receipt["replicas"] = json!(2);
                 }
                 assert_eq!((response.status, response.json()), (200, receipt));
                 for member in &mut members {

@@ -42,7 +42,7 @@ fn all_members_get_all_messages_in_the_same_order() {
                 let receipt =
                     sender.reply_to(&format!("{number}-{round}-{owner}"), RECEIPT_TIMEOUT);
                 assert_eq!(outcome(&receipt), "accepted", "{receipt}");
-                assert_eq!(receipt["copies"], 2, "{receipt}");
+                assert_eq!(receipt["replicas"], 2, "{receipt}");
             }
         }
         let orders = members.iter_mut().map(|member| {

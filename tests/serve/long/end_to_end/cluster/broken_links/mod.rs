@@ -73,7 +73,7 @@ impl User {
         self.client.send_stored(&other.name, id, &body);
         let receipt = self.client.reply_to(id, scaled(RECEIPT_TIMEOUT));
         assert_eq!(outcome(&receipt), "accepted", "{receipt}");
-        assert_eq!(receipt["copies"], 2, "{receipt}");
+        assert_eq!(receipt["replicas"], 2, "{receipt}");
         let stored = other.client.expect_messages(&[id]).remove(0);
         assert_eq!(stored["body"].to_string(), body);
         let transient = format!("{id}-transient");

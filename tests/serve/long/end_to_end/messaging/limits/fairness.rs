@@ -61,7 +61,7 @@ fn assert_others_are_served(bytes: &[u8], pause: Duration) {
     let floods: Vec<_> = (0..6)
         .map(|_| Flood::new(node, "busy", bytes.to_vec(), pause))
         .collect();
-    let is_throttled = || node.metric("ringpost_reads_put_off_total") > 0;
+    let is_throttled = || node.metric("ringpost_reads_paused_total") > 0;
     wait_until(TIMEOUT, "the floods are throttled", is_throttled);
     // Scheduling and timers are not charged to the user, so the node uses somewhat more CPU than
     // the budget allows.
@@ -151,7 +151,7 @@ fn user_over_budget_is_throttled_but_not_rejected_or_timed_out() {
         let receipt = anna.expect("receipt");
         let rooms = receipt["rooms"].as_array().expect("a list of rooms");
         assert!(rooms.len() == 1000 && rooms.iter().all(|room| room["error"].is_null()));
-        node.metric("ringpost_reads_put_off_total") > 10 && start.elapsed() > Duration::from_secs(3)
+        node.metric("ringpost_reads_paused_total") > 10 && start.elapsed() > Duration::from_secs(3)
     });
     anna.assert_quiet_and_alive();
     assert_eq!(node.metric("ringpost_rate_limited_total"), 0);
@@ -172,7 +172,7 @@ fn process_pauses_are_not_charged_to_the_interrupted_user() {
         assert_eq!(anna.expect("receipt")["status"], "joined");
     }
     anna.assert_quiet_and_alive();
-    assert_eq!(node.metric("ringpost_reads_put_off_total"), 0);
+    assert_eq!(node.metric("ringpost_reads_paused_total"), 0);
 }
 
 #[test]

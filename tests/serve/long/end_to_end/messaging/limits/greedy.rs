@@ -52,7 +52,7 @@ fn history_cost_accumulates_across_a_users_sessions_and_reconnects() {
             }
             busy.close();
         }
-        node.metric("ringpost_reads_put_off_total") > 0
+        node.metric("ringpost_reads_paused_total") > 0
     });
 }
 

@@ -119,7 +119,7 @@ fn limits_apply_to_the_address_in_the_proxy_header() {
     assert_eq!(statuses(&first), [101; 4]);
     let again: Vec<_> = headers.iter().map(|header| connect(header)).collect();
     assert_eq!(statuses(&again), [429; 4]);
-    assert_eq!(node.metric("ringpost_proxy_headers_refused_total"), 0);
+    assert_eq!(node.metric("ringpost_proxy_headers_rejected_total"), 0);
 }
 
 #[test]
@@ -150,7 +150,7 @@ fn malformed_slow_and_untrusted_proxy_headers_are_rejected_and_counted() {
     let mut rejected = 0;
     let mut expect_rejection = |what: &str| {
         rejected += 1;
-        let counted = || node.metric("ringpost_proxy_headers_refused_total");
+        let counted = || node.metric("ringpost_proxy_headers_rejected_total");
         wait_until(TIMEOUT, what, || counted() == rejected);
     };
     let good = b"PROXY TCP4 192.0.3.1 10.0.0.1 4711 80\r\n";

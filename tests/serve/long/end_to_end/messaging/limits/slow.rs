@@ -45,7 +45,7 @@ fn slow_handshakes_time_out_and_use_little_memory() {
     println!("RSS grew by {growth} KiB with {CLIENTS} slow handshakes");
     let per_client = growth / CLIENTS;
     assert!(per_client < 32, "{per_client} KiB each");
-    let counted = || node.metric("ringpost_handshakes_refused_total");
+    let counted = || node.metric("ringpost_handshakes_rejected_total");
     wait_until(TIMEOUT, "all rejected handshakes are counted", || {
         counted() >= CLIENTS as u64
     });
@@ -105,7 +105,7 @@ fn oversized_request_headers_are_rejected_and_counted() {
     {
         let response = http::exchange(node.listen, request.as_bytes()).unwrap();
         assert_eq!(response.status, 431);
-        let counted = || node.metric("ringpost_handshakes_refused_total");
+        let counted = || node.metric("ringpost_handshakes_rejected_total");
         wait_until(TIMEOUT, "the rejection is counted", || {
             counted() == number as u64 + 1
         });

@@ -70,7 +70,7 @@ fn limit_holds_when_sessions_open_concurrently_on_all_nodes() {
         let (more, rejected) = race(&cluster, &user);
         assert_eq!((more.len(), rejected.len()), (1, 9));
     }
-    for name in ["sessions_over_limit", "handshakes_refused"] {
+    for name in ["sessions_over_limit", "handshakes_rejected"] {
         let rejected: u64 = cluster
             .nodes
             .iter()

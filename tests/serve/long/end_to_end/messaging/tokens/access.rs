@@ -440,7 +440,7 @@ fn rule_can_delegate_to_a_backend_whose_responses_are_cached() {
             .all(|callback| callback["room"] != "later")
     );
     assert_eq!(
-        cluster.nodes[0].metric("ringpost_access_unanswered_total"),
+        cluster.nodes[0].metric("ringpost_callbacks_failed_total"),
         3
     );
 }

@@ -427,7 +427,7 @@ fn cli_sends_and_locates_with_a_token_from_the_environment() {
         Some(&token),
     );
     assert!(
-        sent && text.contains(r#""status":"accepted","copies":2"#),
+        sent && text.contains(r#""status":"accepted","replicas":2"#),
         "{text}"
     );
     let (located, text) = run(&["locate", &user], Some(&token));

@@ -127,7 +127,7 @@ fn backend_can_allow_reject_or_replace_messages_and_edits() {
     assert_eq!(callbacks[4]["target"], first);
     assert_eq!(callbacks[6]["to"], json!({"user": "child"}));
     let node = &chat.cluster.nodes[0];
-    assert_eq!(node.metric("ringpost_moderation_refused_total"), 3);
+    assert_eq!(node.metric("ringpost_moderation_rejected_total"), 3);
     assert_eq!(node.metric("ringpost_moderation_replaced_total"), 2);
 }
 

@@ -42,7 +42,7 @@ fn conversation_events_are_reported_in_order() {
     node.call_admin("DELETE", "/v1/rooms/r", "");
     let events = receiver.wait_for("room:r", 7);
     let expected = [
-        json!({"type": "member", "user": "bob", "member": true, "rights": "rw"}),
+        json!({"type": "member", "user": "bob", "member": true, "permissions": "rw"}),
         json!({"type": "message", "from": "ann", "message_id": "m1", "epoch": epoch, "offset": offset, "ts": message["ts"]}),
         json!({"type": "read", "user": "bob", "epoch": epoch, "offset": offset}),
         json!({"type": "message", "message_id": "m2", "body": "a", "state": "open"}),
@@ -121,7 +121,7 @@ fn events_persist_on_disk_without_deleted_text_and_outlast_the_retry_limit() {
 
 #[test]
 fn feed_over_quota_drops_the_oldest_events_and_reports_the_count() {
-    let flags = [ALL, "--max-node-inbox-bytes=20000000", "--max-feed-share=1"];
+    let flags = [ALL, "--max-node-inbox-bytes=20000000", "--max-feed-quota=1"];
     let (cluster, address) = cluster_and_dead_receiver(2, &flags);
     cluster.nodes[0].post_numbered(&json!({"room": "r"}), 0..3000);
     wait_until(TIMEOUT, "both replicas are within the quota", || {
@@ -149,7 +149,7 @@ fn feed_over_quota_drops_the_oldest_events_and_reports_the_count() {
 
 #[test]
 fn flood_in_a_shared_room_does_not_evict_other_senders_events_on_either_replica() {
-    let flags = [ALL, "--max-node-inbox-bytes=20000000", "--max-feed-share=1"];
+    let flags = [ALL, "--max-node-inbox-bytes=20000000", "--max-feed-quota=1"];
     let (mut cluster, address) = cluster_and_dead_receiver(3, &flags);
     let send = |user: &str, count: usize, body: &str| {
         let (mut client, _) = session_at(&cluster.nodes[0], user);

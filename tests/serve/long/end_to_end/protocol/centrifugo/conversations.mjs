@@ -79,7 +79,7 @@ async function chat(protocol) {
   };
 
   for (const room of ["a", "b", "named"]) await member("PUT", room);
-  await member("PUT", "c", { rights: "r" });
+  await member("PUT", "c", { permissions: "r" });
   await send("new", { body: "earlier" });
   const client = await create(protocol, {
     sub: full("alice"),

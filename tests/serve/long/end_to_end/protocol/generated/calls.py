@@ -54,9 +54,9 @@ def send(id, to=TargetType2(ROOM), status=200, **fields):
 
 assert call("update_members", ROOM, body=models.MemberUpdate(add=["bob"])).count == 1
 assert call("add_member", ROOM, "carol").member
-assert call("add_member", ROOM, "dave", body=models.MemberOptions(rights=models.Rights.R)).member
+assert call("add_member", ROOM, "dave", body=models.MemberOptions(permissions=models.Permissions.R)).member
 
-assert send("plain", body={"text": "hello"}).copies == 2
+assert send("plain", body={"text": "hello"}).replicas == 2
 assert send("plain", body={"text": "hello"}).duplicate is True
 send("1", type_=MessageType.EDIT, target="plain", body=["again"])
 send("gone", body=None)

@@ -36,7 +36,7 @@ fn sends_to_users_on_any_node_in_order() {
             ]
         });
         let accepted = Receipt::Accepted {
-            copies: 2,
+            replicas: 2,
             duplicate: false,
         };
         assert_eq!(receipts, [accepted.clone(), accepted]);
@@ -67,15 +67,27 @@ fn returns_receipts() {
         assert_eq!(code(&offline), Some(ErrorCode::Offline));
         for duplicate in [false, true] {
             let receipt = handle.send_with(&shop, &bob, "x", options("2", None)).await;
-            let copies = 1;
-            assert_eq!(receipt, Receipt::Accepted { copies, duplicate });
+            let replicas = 1;
+            assert_eq!(
+                receipt,
+                Receipt::Accepted {
+                    replicas,
+                    duplicate
+                }
+            );
         }
         let to_another = handle
             .send_with(&shop, &shop, "x", options("2", None))
             .await;
-        let copies = 1;
+        let replicas = 1;
         let duplicate = false;
-        assert_eq!(to_another, Receipt::Accepted { copies, duplicate });
+        assert_eq!(
+            to_another,
+            Receipt::Accepted {
+                replicas,
+                duplicate
+            }
+        );
         let stored = Some(Qos::AtLeastOnce);
         let everyone = Recipient::Everyone;
         let impossible = handle

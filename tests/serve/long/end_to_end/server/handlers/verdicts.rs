@@ -86,7 +86,7 @@ fn rewritten_message_keeps_its_id_and_goes_to_the_new_recipient() {
     ));
     let receipt = sender.reply_to("1", TIMEOUT);
     assert_eq!(
-        (&receipt["status"], &receipt["copies"]),
+        (&receipt["status"], &receipt["replicas"]),
         (&json!("accepted"), &json!(2))
     );
     let message = receiver.expect("message");

@@ -137,7 +137,7 @@ fn handshake_rejected_by_a_close_frame_is_counted() {
     let mut cluster = Cluster::of(2, &flags);
     let user = cluster.user_of(1, "user");
     let rejected = |cluster: &Cluster| {
-        let name = "ringpost_handshakes_refused_total";
+        let name = "ringpost_handshakes_rejected_total";
         scrape(&cluster.nodes[0]).value(name)
     };
     let close_code = |url: &str| {

@@ -297,7 +297,7 @@ fn database_outage_only_makes_old_history_unavailable() {
         "the message is still in the feed"
     );
     node.wait_for_log("the database cannot be used for the archive");
-    assert!(node.metric("ringpost_archive_unanswered_total") >= 3);
+    assert!(node.metric("ringpost_archive_reads_failed_total") >= 3);
     database.start();
     database.session().wait_for(
         "SELECT count(*), count(state) FROM ringpost_messages",

@@ -222,7 +222,7 @@ fn rewrites_recent_messages_to_dropped_or_replaced_tables() {
     assert!(is_ok, "{output}");
     sql.wait_for(IDS, &["first second"]);
     node.wait_for_log("the tables have disappeared");
-    assert_eq!(node.metric("ringpost_archive_setbacks_total"), 2);
+    assert_eq!(node.metric("ringpost_archive_rollbacks_total"), 2);
 }
 
 #[test]

@@ -78,7 +78,7 @@ fn idle_nodes_replay_writes_lost_in_a_failover() {
     assert_eq!(sql.run("SELECT count(*) FROM ringpost_gaps"), ["0"]);
     for node in &cluster.nodes {
         node.wait_for_log("the database was rolled back");
-        assert!(node.metric("ringpost_archive_setbacks_total") > 0);
+        assert!(node.metric("ringpost_archive_rollbacks_total") > 0);
     }
     wait_until(TIMEOUT, "the archive is readable again", || {
         node.get_admin("/v1/rooms/empty/messages").status == 200

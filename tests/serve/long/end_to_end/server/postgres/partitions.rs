@@ -27,7 +27,7 @@ pub(super) fn partition(cluster: &Cluster, sql: &mut Psql) {
         format!("SELECT count(*) FROM ringpost_messages WHERE xmin::text::bigint < {before}");
     sql.wait_for(&older, &["0"]);
     assert_eq!(
-        cluster.nodes[0].metric("ringpost_archive_setbacks_total"),
+        cluster.nodes[0].metric("ringpost_archive_rollbacks_total"),
         1
     );
 }

@@ -19,7 +19,7 @@ const EAGER: &str = "--passivate-after=300ms";
 
 /// Creates a conversation in which `bob` has `count` unread messages from `ann`.
 fn create(node: &Node, room: &str, count: u64) {
-    for (user, options) in [("ann", "{}"), ("bob", r#"{"rights":"r"}"#)] {
+    for (user, options) in [("ann", "{}"), ("bob", r#"{"permissions":"r"}"#)] {
         node.call_admin("PUT", &format!("/v1/rooms/{room}/members/{user}"), options);
     }
     let title = json!({"title": format!("Title of {room}")});
@@ -328,7 +328,7 @@ fn a_session_gets_the_messages_it_missed_even_if_its_lookup_fails_at_first() {
     cluster.nodes[paused].signal(Signal::Continue);
     // Each change of owner starts a new lookup, so only later failures show that it is retried.
     cluster.wait_settled(6 * TIMEOUT);
-    let failures = || cluster.nodes[paused].metric("ringpost_archive_unanswered_total");
+    let failures = || cluster.nodes[paused].metric("ringpost_archive_reads_failed_total");
     let before = failures();
     wait_until(6 * TIMEOUT, "the lookup has failed twice", || {
         failures() >= before + 2

@@ -147,7 +147,7 @@ fn authorization_callbacks_use_https_with_a_host_name() {
     };
     let rejected = join("j1");
     assert_eq!(rejected["error"]["code"], "unreachable", "{rejected}");
-    assert_eq!(node.metric("ringpost_access_unanswered_total"), 1);
+    assert_eq!(node.metric("ringpost_callbacks_failed_total"), 1);
     node.wait_for_log("no connection to localhost:");
     write(&ca, &authority.pem());
     wait_until(TIMEOUT, "the node reloads the file", || {
