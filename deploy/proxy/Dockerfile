@@ -26,7 +26,7 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry \
 FROM scratch
 LABEL org.opencontainers.image.title="Ringpost proxy" \
       org.opencontainers.image.description="Puts your own HTTP or WebSocket server on a consistent hash ring" \
-      org.opencontainers.image.version="0.5.0" \
+      org.opencontainers.image.version="0.6.0" \
       org.opencontainers.image.licenses="MIT OR Apache-2.0"
 COPY --from=build /ringpost /usr/local/bin/ringpost
 COPY LICENSE-MIT LICENSE-APACHE /usr/share/doc/ringpost/

@@ -30,7 +30,7 @@ x-app: &app
     start_period: 2m
 
 x-node: &node
-  image: ringpost-proxy:0.5.0
+  image: ringpost-proxy:0.6.0
   # node1 builds the image locally. Never pull it: a registry image with this name is not ours.
   pull_policy: never
   restart: unless-stopped
