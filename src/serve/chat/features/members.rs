@@ -48,7 +48,7 @@ pub struct UpdateMembers {
     pub grant: Grant,
     pub remove: Vec<UserId>,
     /// The changes are assigned a higher version than this. An imported member that does not
-    /// change keeps its version, unless that is lower.
+    /// change keeps its version, unless this is newer than the import.
     pub above: Version,
 }
 
@@ -96,8 +96,8 @@ impl Command for UpdateMembers {
             tx.append_all(tally::start_tally_operation(tx.replica(), &room, version));
         }
         let add = |user| {
-            let kept = imported_version(tx.replica(), &room, user, &self.grant);
-            let version = kept.filter(|kept| *kept >= self.above).unwrap_or(version);
+            let kept = imported_version(tx.replica(), &room, user, &self.grant, self.above);
+            let version = kept.unwrap_or(version);
             add_member_operation(tx.replica(), &room, user, &self.grant, version)
         };
         tx.append_all(self.add.iter().map(add).collect::<Vec<_>>());
@@ -346,6 +346,7 @@ fn imported_version(
     room: &StreamKey,
     user: &UserId,
     grant: &Grant,
+    above: Version,
 ) -> Option<Version> {
     let imported = Progress::version(replica, room)?;
     let (member, version) = replica
@@ -359,7 +360,7 @@ fn imported_version(
             .data
             .as_ref()
             .is_none_or(|it| *it == member.details.data);
-    (is_unchanged && version <= imported).then_some(version)
+    (is_unchanged && version.max(above) <= imported).then_some(version)
 }
 
 /// Sends the current state of these memberships to their users' indexes after the commit.

@@ -756,7 +756,10 @@ fn adding_an_imported_member_again_blocks_an_import_only_if_it_changes_something
     };
     import(&cluster, &lines(2)).succeeded();
     for (count, args) in [(3, &[][..]), (4, &["--replace"])] {
-        add_members(node, "r", &["ann".into(), "bob".into()]);
+        // The second request finds both users' room lists up to date, at different versions.
+        for _ in 0..2 {
+            add_members(node, "r", &["ann".into(), "bob".into()]);
+        }
         call(
             node,
             "PUT",
