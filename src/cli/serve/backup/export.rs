@@ -293,7 +293,8 @@ mod tests {
         for &(ms, us, number) in messages {
             let line = json!({"type": "message", "room": "r", "from": "ann", "id": "m",
                 "ts": BASE_MS + ms, "body": 1});
-            let Ok((_, Item::Message(mut saved))) = parse(&line.to_string(), 2 * BASE_MS) else {
+            let Ok((_, Item::Message { mut saved, .. })) = parse(&line.to_string(), 2 * BASE_MS)
+            else {
                 panic!("not a message");
             };
             (saved.version, saved.number) = (version(us), number);

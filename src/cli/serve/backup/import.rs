@@ -119,7 +119,7 @@ impl Index {
             members: 0,
         });
         (run.bytes.end, run.lines.end) = (bytes.end, line + 1);
-        run.messages += u32::from(matches!(item, Item::Message(_)));
+        run.messages += u32::from(matches!(item, Item::Message { .. }));
         run.members += u32::from(matches!(item, Item::Member(_)));
         self.runs.push(run);
     }
@@ -172,7 +172,7 @@ impl Import<'_> {
             let text = text.map_err(|_| "it is not UTF-8".to_owned());
             match text.and_then(|text| lines::parse(text, now_ms)) {
                 Ok((room, item)) => {
-                    totals.messages += u64::from(matches!(item, Item::Message(_)));
+                    totals.messages += u64::from(matches!(item, Item::Message { .. }));
                     totals.members += u64::from(matches!(item, Item::Member(_)));
                     index.add(room, &item, number, totals.bytes - bytes..totals.bytes);
                 }

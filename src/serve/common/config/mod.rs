@@ -37,6 +37,9 @@ pub use ringpost_base::config::{
 
 pub use self::values::{DiskSync, MinReplicas, WebhookEvent};
 
+/// The default of `--max-message-bytes`.
+pub const DEFAULT_MESSAGE_BYTES_MAX: usize = 64 * 1024;
+
 /// The warning to log if `--anonymous` is set but no access rule grants anything to `public`.
 #[doc(hidden)]
 pub const NOTHING_PUBLIC: &str = "no rule grants anything to \"public\", so --anonymous clients \
@@ -776,7 +779,7 @@ pub struct Limits {
     /// `ringpost_protocol_errors_total`. A Centrifugo `connect` command can carry an additional 256
     /// KiB of stream positions.
     #[arg(id = "max_message_bytes", value_name = "BYTES", value_parser = number::<usize>,
-          default_value_t = 64 * 1024)]
+          default_value_t = DEFAULT_MESSAGE_BYTES_MAX)]
     pub message_bytes_max: usize,
 
     /// Maximum size that appends can grow an open message to (at most 4194304). Default: 524288

@@ -95,7 +95,7 @@ pub fn build(
             Item::Room(data) if data == Data::default() => {}
             Item::Room(data) => put::<RoomData>(tx, room, data),
             Item::Member(member) => add_member(tx, room, member),
-            Item::Message(saved) => append(tx, room, saved),
+            Item::Message { saved, .. } => append(tx, room, saved),
         }
     }
     let replica = tx.replica();

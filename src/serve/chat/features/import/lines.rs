@@ -4,6 +4,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
+use ringpost_common::config::DEFAULT_MESSAGE_BYTES_MAX;
 use ringpost_common::error::MessageState;
 use ringpost_common::id::{RoomName, UserId};
 use serde::{Deserialize, Deserializer, Serialize};
@@ -12,7 +13,7 @@ use serde_json::value::RawValue;
 use crate::features::backup::SavedMessage;
 use crate::model::{
     Alerts, Data, MEMBER_DATA_BYTES_MAX, MemberDetails, MembershipRecord, Mentions, MessageFields,
-    Meta, Permissions, Prefs, ROOM_DATA_BYTES_MAX, Reactions, Version, check_body_limits,
+    Meta, Permissions, Prefs, ROOM_DATA_BYTES_MAX, Reactions, Version, can_grow, check_body_limits,
 };
 
 /// How far a timestamp may be ahead of the clock, to allow for skew.
@@ -27,7 +28,11 @@ pub(super) const READ_ALL: Version = Version(1);
 pub enum Item {
     Room(Data),
     Member(Member),
-    Message(SavedMessage),
+    Message {
+        saved: SavedMessage,
+        /// Whether the body may have the size of an open message.
+        is_large: bool,
+    },
 }
 
 /// The content of a member's line.
@@ -110,6 +115,8 @@ struct MessageLine<'a> {
     state: Option<Cow<'a, str>>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     silent: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    large: bool,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     mentions: Vec<Cow<'a, str>>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -148,7 +155,13 @@ pub fn parse(line: &str, now_ms: u64) -> Result<(RoomName, Item), String> {
             Item::Room(parse_data(data, ROOM_DATA_BYTES_MAX)?)
         }
         Kind::Member => Item::Member(from_json::<MemberLine<'_>>(line)?.member(now_ms)?),
-        Kind::Message => Item::Message(from_json::<MessageLine<'_>>(line)?.message(now_ms)?),
+        Kind::Message => {
+            let line: MessageLine<'_> = from_json(line)?;
+            Item::Message {
+                saved: line.message(now_ms)?,
+                is_large: line.large,
+            }
+        }
     };
     Ok((room, item))
 }
@@ -345,6 +358,7 @@ pub fn message_line(room: &str, saved: &SavedMessage) -> String {
         body: raw(body),
         state: meta.state.map(|state| state.as_str().into()),
         silent: meta.is_silent,
+        large: message.content_len() > DEFAULT_MESSAGE_BYTES_MAX && can_grow(body),
         mentions: mentions.map(Cow::from).collect(),
         tags: serde_json::from_str(meta.tags).unwrap_or_default(),
         reactions: (!reactions.is_empty()).then(|| raw(&reactions)),
@@ -360,7 +374,7 @@ mod tests {
     #[test]
     fn a_message_line_round_trips_with_its_body_unchanged() {
         let line = r#"{"type":"message","room":"r","from":"ann","id":"m","ts":1550000000000,"body":{"b":1.0,"a":"\n"},"state":"edited","silent":true,"mentions":["bob"],"tags":{"a":"b"},"reactions":{"+1":{"count":1,"users":["bob"]}}}"#;
-        let Ok((_, Item::Message(saved))) = parse(line, NOW_MS) else {
+        let Ok((_, Item::Message { saved, .. })) = parse(line, NOW_MS) else {
             panic!("not a message");
         };
         assert_eq!(message_line("r", &saved), line);

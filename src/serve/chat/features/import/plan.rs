@@ -61,7 +61,7 @@ impl Comparison {
             match item {
                 Item::Room(_) => {}
                 Item::Member(member) => _ = query.users.insert(member.user.clone()),
-                Item::Message(saved) => {
+                Item::Message { saved, .. } => {
                     query.add_users_of(saved);
                     let name = || MessageName::new(saved.message.from(), saved.message.id());
                     query.messages.extend(may_have_messages.then(name));
@@ -316,7 +316,7 @@ impl<'a> Room<'a> {
                 }
             },
             Item::Member(member) => self.add_member(member),
-            Item::Message(saved) => self.add_message(saved),
+            Item::Message { saved, is_large } => self.add_message(saved, *is_large),
         }
     }
 
@@ -340,7 +340,7 @@ impl<'a> Room<'a> {
         Ok(true)
     }
 
-    fn add_message(&mut self, saved: &mut SavedMessage) -> Verdict {
+    fn add_message(&mut self, saved: &mut SavedMessage, is_large: bool) -> Verdict {
         let (key, ts_ms) = (saved.message.key(&self.stream), saved.message.ts_ms);
         let may_be_new = self.is_caught_up;
         self.digest = chain(self.digest, key, ts_ms);
@@ -351,14 +351,15 @@ impl<'a> Room<'a> {
             self.expired += 1;
             return Ok(false);
         }
-        // A finished open message looks like any other whose body could have been appended to.
-        let bytes_max = if can_grow(saved.message.body()) {
+        let bytes_max = if is_large && can_grow(saved.message.body()) {
             config.message_bytes_max.max(config.open_bytes_max)
         } else {
             config.message_bytes_max
         };
         if saved.message.content_len() > bytes_max {
-            return Err("the message is larger than the cluster allows");
+            return Err(
+                "the message is larger than the cluster allows; a streamed one needs `large`",
+            );
         }
         let kept = self.recalled.unless_removed(saved.clone());
         *saved = kept

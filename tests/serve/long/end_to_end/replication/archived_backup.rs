@@ -795,8 +795,16 @@ fn an_import_applies_the_limits_of_message_bodies() {
         &[1],
         "larger",
     );
+    let text = line(long.into());
+    assert_ignored(
+        &import_with(&cluster, &text, &["--replace"]),
+        &[1],
+        "larger",
+    );
     // An open message can grow to this size.
-    import_with(&cluster, &line(long.into()), &["--replace"]).succeeded();
+    let large = text.replacen('{', r#"{"large":true,"#, 1);
+    import_with(&cluster, &large, &["--replace"]).succeeded();
+    import(&start(1, &[]), &export(&cluster, &[])).succeeded();
 }
 
 /// Stops a cluster without data directories, one group of nodes after another, and starts it again.
