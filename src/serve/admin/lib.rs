@@ -315,10 +315,14 @@ impl Connection {
             admin.router.counters().shared.api_unauthorized.inc();
             return Err(permission_error(permissions));
         }
+        let is_read = permissions::required(&request) < KeyPermissions::All;
+        if !is_read && admin.router.cluster.rejects_writes() {
+            let message = "the cluster is stopping, and could no longer archive this write";
+            return Err(Fault::new(ErrorCode::Unreachable, message));
+        }
         if centrifugo::method_of(request.uri().path()).is_some() {
             return admin.call_centrifugo(request).await;
         }
-        let is_read = permissions::required(&request) < KeyPermissions::All;
         let call = pin!(self.call(request));
         if is_read {
             return call.await;

@@ -71,6 +71,7 @@ pub struct Cluster {
     proposals: Proposals,
     reports: ReplicationReports,
     is_draining: AtomicBool,
+    rejects_writes: AtomicBool,
     /// Set when a node that is considered down sends requests. Its registrations must be cleaned up
     /// even if no new view arrives.
     saw_down_node: AtomicBool,
@@ -127,6 +128,7 @@ impl Cluster {
             proposals: Proposals::default(),
             reports: ReplicationReports::default(),
             is_draining: AtomicBool::new(false),
+            rejects_writes: AtomicBool::new(false),
             saw_down_node: AtomicBool::new(false),
             missed: Mutex::default(),
             lost_nodes: Mutex::default(),
@@ -407,6 +409,16 @@ impl Cluster {
 
     pub(super) fn start_draining(&self) {
         self.is_draining.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns whether a backend's write could no longer be saved before this node stops.
+    pub fn rejects_writes(&self) -> bool {
+        self.rejects_writes.load(Ordering::Relaxed)
+    }
+
+    /// Makes the HTTP API read-only for the rest of a drain.
+    pub fn start_rejecting_writes(&self) {
+        self.rejects_writes.store(true, Ordering::Relaxed);
     }
 
     /// Locks the filter that decides which peers belong to this cluster.

@@ -746,7 +746,7 @@ impl Node {
         drain.move_sessions(handoff_deadline).await;
         // Nodes that stop at the same time wait only until we announce it.
         let flush_deadline = handoff_deadline.min(Instant::now() + events_timeout);
-        drain.flush_archive(flush_deadline).await;
+        drain.flush_archive(flush_deadline, handoff_deadline).await;
         send_input(Input::Drain {
             is_leaving: true,
             restarts,
@@ -771,7 +771,7 @@ impl Node {
         drain.wait_for_peers(handoff_deadline, step_timeout).await;
         drain.report_left_behind();
         let flush_deadline = Instant::now() + events_timeout;
-        drain.flush_archive(flush_deadline).await;
+        drain.flush_archive(flush_deadline, flush_deadline).await;
         self.flush_events(flush_deadline).await;
         router.abandon();
         send_input(Input::Leave).await;

@@ -195,10 +195,16 @@ impl Drain {
     }
 
     /// Writes what the archive otherwise receives late, such as read positions, and waits until it
-    /// has that and all earlier events.
-    pub async fn flush_archive(&self, deadline: Instant) {
+    /// has that and all earlier events. If no node would inherit them, it also stops accepting
+    /// writes, and waits until `last_deadline` instead of `deadline`.
+    pub async fn flush_archive(&self, deadline: Instant, last_deadline: Instant) {
         if !self.must_archive() {
             return;
+        }
+        let cluster = &self.router.cluster;
+        let is_last = !self.cluster_continues();
+        if is_last {
+            cluster.start_rejecting_writes();
         }
         self.flush_partitions();
         // The feed of a busy node is never empty, so wait only for the events up to now. Their
@@ -209,6 +215,10 @@ impl Drain {
             lag.is_none_or(|lag| lag + Duration::from_millis(1) < flushed_at.elapsed())
         };
         wait_until(deadline, is_archived).await;
+        // Nothing can be archived without a quorum.
+        let is_over = || !is_last || is_archived() || cluster.is_cut_off();
+        let reason = || "the archive does not have everything yet";
+        self.wait(last_deadline, reason, is_over).await;
     }
 
     /// If the whole cluster is stopping, waits until every node has announced that it is leaving,
@@ -229,7 +239,12 @@ impl Drain {
         };
         let reason = || "other stopping nodes still need this one to archive their data";
         self.wait(deadline, reason, flush_until_done).await;
-        tokio::time::sleep_until(deadline.min(Instant::now() + grace).into()).await;
+        // A partition that was being handed off may still arrive.
+        let keep_flushing = || {
+            self.flush_partitions();
+            false
+        };
+        wait_until(deadline.min(Instant::now() + grace), keep_flushing).await;
     }
 
     /// Returns whether another node can take over this node's clients and messages, or is likely to
@@ -308,7 +323,7 @@ impl Drain {
             self.router.counters().left_behind.inc_by(streams as u64);
             tracing::warn!(node = %self.router.me(), streams,
                 "stopped before all inboxes and rooms were handed off; messages and members \
-                 that only this node had are lost");
+                 that only this node had are lost, except for archived conversations");
         }
     }
 }

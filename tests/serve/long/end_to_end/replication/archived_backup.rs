@@ -13,7 +13,7 @@ use ringpost_protocol::api::backup::{MEDIA_TYPE, RestoreRequest, RestoreStep};
 use ringpost_protocol::wire::Wire as _;
 use ringpost_testkit::backend::{add_members, message, older_page, send};
 use ringpost_testkit::node::built_binary;
-use ringpost_testkit::postgres::{wait_archive_state, wait_archived};
+use ringpost_testkit::postgres::{wait_archive_state, wait_archived, with_archive};
 use ringpost_testkit::{
     Client, Cluster, Node, Position, Signal, TIMEOUT, http, scaled, wait_until,
 };
@@ -845,6 +845,30 @@ fn a_clean_stop_of_all_nodes_at_once_keeps_read_positions_and_reactions() {
 #[test]
 fn a_clean_stop_of_all_nodes_in_turn_keeps_read_positions_and_reactions() {
     assert_a_clean_stop_loses_nothing(&[&[0], &[1], &[2]]);
+}
+
+#[test]
+fn a_stopping_node_rejects_writes_and_waits_for_a_database_that_is_down() {
+    let Some((mut cluster, postgres)) = with_archive(Cluster::reserve(1)) else {
+        return;
+    };
+    open_ticket(&cluster.nodes[0], "r");
+    wait_archived(&cluster);
+    mark_read(&cluster.nodes[0], "r", "ann", "answer");
+    let before = content(&cluster.nodes[0], "r");
+    postgres.crash();
+    let node = &mut cluster.nodes[0];
+    node.signal(Signal::Terminate);
+    node.wait_for_log("the archive does not have everything yet");
+    let late = message("ann", "r", "late", "late").to_string();
+    let response = http::call(node.admin, ("POST", "/v1/send"), &[], late.as_bytes());
+    assert_eq!(response.expect("the node responds").status, 503);
+    postgres.start();
+    assert!(node.wait_exit(6 * TIMEOUT).success());
+
+    let cluster = cluster.started();
+    wait_archive_state(&cluster, "ok");
+    assert_eq!(content(&cluster.nodes[0], "r"), before);
 }
 
 #[test]
