@@ -111,6 +111,9 @@ describe("the live lists", { skip: withoutCluster }, () => {
     await becomes(readers(await live("ben")), ["agent", "", "trainee"]);
     agent.chat.markRead();
     await becomes(readers(ben), ["agent", "agent", "trainee"]);
+
+    await call(node, "PATCH", "/v1/rooms/team/members", { add: ["trainee"], history: true });
+    await becomes(readers(await live("ben")), ["agent", "agent", ""]);
   });
 
   it("show the same readers after an import, and keep new members out of them", async (test) => {

@@ -418,6 +418,10 @@ pub fn add_member_operation(
         record = read_positions::skip(replica, room, &record, Version::default())
             .with_marked(record.marked_through());
     }
+    // Its read position covers the messages that were hidden, which it cannot have read.
+    if before.hides_history && !record.hides_history {
+        record = record.with_marked(0);
+    }
     Operation::put(room, key, Versioned::member(record, version))
 }
 
