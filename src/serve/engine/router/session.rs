@@ -311,6 +311,11 @@ impl Session {
         self.change_calls(|calls| _ = calls.close.get_or_insert_with(close));
     }
 
+    /// Returns whether the session only remains open for its pending calls.
+    pub(crate) fn is_finishing(&self) -> bool {
+        locked(&self.calls).close.is_some()
+    }
+
     fn change_calls(&self, change: impl FnOnce(&mut Calls)) {
         let mut calls = locked(&self.calls);
         change(&mut calls);

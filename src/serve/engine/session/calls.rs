@@ -38,9 +38,14 @@ impl ClientSession<'_> {
         }
     }
 
-    /// Rejects an anonymous client. No rule can open a method to `public`, and methods expect an
-    /// authenticated user.
+    /// Rejects a client that is anonymous, or whose session is about to be closed.
     fn check_caller(&self) -> Result<(), Rejection> {
+        // Otherwise, overlapping calls would keep the session open forever.
+        if self.session.is_finishing() {
+            let message = "the session is closing, so this call was not executed";
+            return Err(Rejection::new(ErrorCode::Unreachable, message));
+        }
+        // No rule can open a method to `public`, and methods expect an authenticated user.
         let has_methods = self.hooks.is_some() || self.context.backend.is_some();
         if has_methods && self.session.user().is_anonymous() {
             self.router().counters().not_allowed.inc();

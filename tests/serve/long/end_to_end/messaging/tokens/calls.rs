@@ -207,6 +207,11 @@ fn a_stopping_node_replies_to_pending_calls_before_it_closes_their_sessions() {
         cluster.nodes[0].signal(Signal::Terminate);
         // Neither client follows its redirect, so the node now tries to close both sessions.
         idle.read_to_close(2 * TIMEOUT);
+        if nodes == 1 {
+            cluster.nodes[0].wait_for_log("clients are waiting for replies");
+            let receipt = caller.request(&json!({"type": "call", "id": "late", "method": "m"}));
+            assert_eq!(receipt["code"], "unreachable", "{receipt}");
+        }
         drop(closed);
         let (texts, _) = caller.read_to_close(TIMEOUT);
         let has = |kind: &str| texts.iter().any(|text| text.contains(kind));
