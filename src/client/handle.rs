@@ -8,13 +8,14 @@ use std::task::{Context, Poll, ready};
 use serde::Serialize;
 use serde_json::value::RawValue;
 use tokio::sync::oneshot;
+use tokio::time::timeout;
 use tokio_util::sync::DropGuard;
 
 use super::address::Target;
 use super::conversations::{Conversations, Members, PrefsPatch};
 use super::driver::{Shared, now};
 use super::error::Error;
-use super::machine::{Caller, Machine, OpenMessage, RequestKind, RequestResult};
+use super::machine::{CALL_WAIT_MAX, Caller, Machine, OpenMessage, RequestKind, RequestResult};
 use super::messages::{Change, Event, History, Joined, Position, Receipt};
 use super::messages::{Recipient, RoomPage, Stats};
 use super::options::{ChangeOptions, Options, Qos, SendOptions};
@@ -648,10 +649,19 @@ impl Client {
         argument: &(impl Serialize + ?Sized),
     ) -> Result<String, SendError> {
         let body = &*to_raw_json(argument)?;
-        let reply = self.query(RequestKind::Call, |id| {
-            Request::Call { id, method, body }.encode()
+        let id = &*random_id();
+        let text = Request::Call { id, method, body }.encode();
+        // The wait for a request permit counts toward the call's time limit.
+        let called_at = now();
+        let submitted = self.submit(|machine, caller| {
+            machine.request(called_at, id, text, RequestKind::Call, caller)
         });
-        reply.await?.body.ok_or_else(unexpected_reply)
+        let Ok(reply) = timeout(CALL_WAIT_MAX, submitted).await else {
+            return Err(self.shared.with(|machine| machine.call_timeout()));
+        };
+        flatten_result(reply?.await)?
+            .body
+            .ok_or_else(unexpected_reply)
     }
 
     /// Sends the request that `encode` builds from a fresh ID, and waits for the reply.

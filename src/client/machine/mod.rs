@@ -81,7 +81,7 @@ use surrogates::SplitSurrogates;
 const REDIRECTS_MAX: u8 = 5;
 /// How long a call may wait to be sent. Its caller does not expect it to run much later. With a late
 /// timer, this still keeps the documented limit of 30 s.
-const CALL_WAIT_MAX: Duration = Duration::from_secs(25);
+pub const CALL_WAIT_MAX: Duration = Duration::from_secs(25);
 /// How long a new client keeps retrying on 502, 503 or 504, which a load balancer returns while its
 /// nodes restart.
 const GATEWAY_RETRY_PERIOD: Duration = Duration::from_secs(5);
@@ -458,13 +458,18 @@ impl Machine {
                 && let Some(request) = self.requests.remove(id)
             {
                 self.send_queue.remove(&request.number);
-                request.settle(Err(SendError::NotSent(Error::Timeout {
-                    node: self.nodes[0].clone(),
-                    after: CALL_WAIT_MAX,
-                })));
+                request.settle(Err(self.call_timeout()));
             }
             self.calls.pop_front();
         }
+    }
+
+    /// Returns the error of a call that was not sent within [`CALL_WAIT_MAX`].
+    pub fn call_timeout(&self) -> SendError {
+        SendError::NotSent(Error::Timeout {
+            node: self.nodes[0].clone(),
+            after: CALL_WAIT_MAX,
+        })
     }
 
     /// Implements [`Self::request`]. `submitted_at` is required only for changes.

@@ -304,6 +304,21 @@ async fn send_waits_at_the_outstanding_request_limit() {
 }
 
 #[tokio::test]
+async fn a_call_does_not_wait_indefinitely_at_the_outstanding_request_limit() {
+    let server = Server::start().await;
+    let mut options = fast_options("alice");
+    options.outstanding_max = 1;
+    let (client, _connection) = server.client(options, json!({})).await;
+    let _pending = client.start_send(&bob(), "1", with_id("m1")).await.unwrap();
+    tokio::time::pause();
+    let called = timeout(Duration::from_secs(30), client.call("m", &1)).await;
+    assert!(
+        matches!(called, Ok(Err(SendError::NotSent(Error::Timeout { .. })))),
+        "{called:?}"
+    );
+}
+
+#[tokio::test]
 async fn responds_to_pings_and_rejects_masked_frames() {
     let server = Server::start().await;
     let (_client, mut first) = server.client(fast_options("alice"), json!({})).await;
