@@ -9,8 +9,8 @@ nodes: 3
 
 image:
   # Build the image from this repository's Dockerfile and push it to a registry that your cluster
-  # can reach.
-  repository: ringpost
+  # can reach. This name is a placeholder.
+  repository: registry.example/ringpost
   # Defaults to the chart's appVersion.
   tag: ""
 # Credentials for a private registry, for example [{name: my-registry}].

@@ -116,7 +116,7 @@ spec:
               sleep:
                 seconds: 20
         - name: ringpost
-          image: ringpost-proxy:0.6.0
+          image: registry.example/ringpost-proxy:0.6.0
           # Behind an ingress controller, add its addresses with `--trusted-proxies`. Otherwise, all
           # clients share the limits of one address.
           args:

@@ -18,6 +18,8 @@ const run = async (cwd, command, ...flags) => (await promisify(execFile)(command
 /** Commands and requirements that would fetch one of our names from a public registry. */
 const PUBLIC_NAME = [
   /\b(npm (install|i|add)|pnpm add|yarn add|pip[3x]? install|uv (add|tool install)|cargo (add|install))( [^ `#]+)*? ["']?ringpost(-server)?(?![\w./-])/,
+  // The launcher's optional dependencies would be looked up.
+  /\bnpm install (?!--offline).*ringpost-server-\d/,
   /\b(npx( --yes| -y)?|uvx) ["']?ringpost/,
   /\bringpost(-server)?(\[\w+\]|[>=~]=\d)/,
 ];
@@ -37,6 +39,15 @@ describe("the installation instructions", () => {
     for (const name of ["jose", "react"]) await cp(join(library, "node_modules", name), join(project, "node_modules", name), { recursive: true });
     const script = `await import("ringpost/react"); await (await import("ringpost/backend")).signToken({ sub: "ann" }, "s".repeat(40));`;
     await run(project, process.execPath, "--input-type=module", "-e", script);
+  });
+
+  it("add the Rust library to a project", async (test) => {
+    const project = await mkdtemp(join(tmpdir(), "ringpost-"));
+    test.after(() => rm(project, { recursive: true }));
+    const [command] = (await readFile(join(REPOSITORY, "docs/guides/rust-library.md"), "utf8")).match(/^cargo add .*PATH$/m);
+    await run(project, "sh", "-c", `cargo init --name app --vcs none && ${command.replace("PATH", REPOSITORY)} --offline`);
+    const { packages } = JSON.parse(await run(project, "cargo", "metadata", "--offline", "--no-deps", "--format-version=1"));
+    assert.equal(join(packages[0].dependencies[0].path, "/"), REPOSITORY);
   });
 
   it("never name a package in a public registry, because none is ours yet", async () => {

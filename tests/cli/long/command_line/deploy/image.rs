@@ -76,8 +76,16 @@ fn the_image_has_this_version_stops_on_sigterm_and_is_not_root() {
     let labels = instruction("LABEL");
     let label = format!("org.opencontainers.image.version=\"{version}\"");
     assert!(labels.contains(&label), "{labels}");
-    for path in ["deploy/compose.yaml", "deploy/kubernetes.yaml"] {
-        let image = format!("image: ringpost:{version}\n");
+    // Compose never pulls the image. Kubernetes would pull a bare name from a public registry.
+    for (path, name) in [
+        ("deploy/compose.yaml", "ringpost"),
+        ("deploy/kubernetes.yaml", "registry.example/ringpost"),
+        (
+            "deploy/proxy/kubernetes.yaml",
+            "registry.example/ringpost-proxy",
+        ),
+    ] {
+        let image = format!("image: {name}:{version}\n");
         assert!(read(path).contains(&image), "{path}");
     }
     assert_eq!(instruction("STOPSIGNAL"), "SIGTERM");
