@@ -17,7 +17,7 @@ use ringpost_common::id::{RoomName, StreamKey};
 use ringpost_replication::{EpochId, Offset};
 
 use crate::features::import_progress::RESERVED;
-use crate::features::{archived_rows, events, feed, read_positions};
+use crate::features::{archived_rows, events, feed};
 use crate::model::{Consumer, EventKind, Key, Operation, RoomHash, Sequence, Stream, Stub};
 use crate::state::Replica;
 use crate::transaction::{Transaction, View};
@@ -160,33 +160,12 @@ fn report_messages(tx: &mut Transaction<'_>, stream: &StreamKey) {
 }
 
 /// Reports the appends and reactions in a room that have no events yet.
-fn report_changing(tx: &mut Transaction<'_>, room: &StreamKey) {
+pub(super) fn report_changing(tx: &mut Transaction<'_>, room: &StreamKey) {
     let replica = tx.replica();
     let changing = replica.stream(room).into_iter().flat_map(Stream::changing);
     let records = changing.map(|entry| events::record_of(replica, room, entry, Offset::MAX));
     for record in records.collect::<Vec<_>>() {
         events::append(tx, room, EventKind::Changed(record));
-    }
-}
-
-/// Adds to the feed what the archive otherwise receives late: read positions, reactions and the
-/// text of open messages. A later call adds only what has changed since.
-pub fn flush(tx: &mut Transaction<'_>) {
-    let (after, end) = (tx.owner.flushed, tx.replica().end());
-    if after == end || !tx.view().is_accepting() || !tx.view().is_synced() {
-        return;
-    }
-    tx.filter = tx.filter.for_restore();
-    read_positions::report(tx, |_, _| false);
-    let changing = tx.replica().streams().changing();
-    let changed = changing.filter(|(_, stream)| stream.last_change(Offset::MAX) > after);
-    for stream in changed.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
-        report_changing(tx, &stream);
-    }
-    tx.owner.flushed = tx.replica().end();
-    if tx.owner.flushed > end {
-        // The events may have invalidated an image, so the passivations in progress start over.
-        tx.owner.room_use.clear();
     }
 }
 

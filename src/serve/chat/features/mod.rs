@@ -5,6 +5,7 @@
 //! [`Command`](crate::Command)s for its requests. `room_data` is a small example of both.
 
 pub mod activation;
+pub mod archive_flush;
 pub mod archive_page;
 pub mod archive_sync;
 pub mod archived_rows;

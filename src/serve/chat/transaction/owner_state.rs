@@ -38,7 +38,7 @@ pub(crate) struct OwnerState {
     pub reads_reported: Option<(Millis, Offset)>,
     /// The rooms in which a member has read since then.
     pub read_rooms: BTreeSet<StreamKey>,
-    /// The offset of the last [flush](crate::features::archive_sync::flush).
+    /// The offset of the last [flush](crate::features::archive_flush::flush).
     pub flushed: Offset,
     pub room_use: RoomUse,
     /// A room has been marked as wanted since the last sweep.

@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 use ringpost_base::id::NodeId;
 use ringpost_base::util::lock::locked;
 use ringpost_chat::Consumer;
-use ringpost_chat::features::archive_sync;
+use ringpost_chat::features::archive_flush;
 use ringpost_cluster::ring::view::{Member, MemberState};
 use ringpost_common::error::CloseCode;
 use ringpost_engine::router::{ArchivePort, Router, Session};
@@ -190,7 +190,7 @@ impl Drain {
     fn flush_partitions(&self) {
         let port = ArchivePort(Arc::clone(&self.router));
         for partition in self.router.partitions() {
-            port.write(partition, archive_sync::flush);
+            port.write(partition, archive_flush::flush);
         }
     }
 
