@@ -150,7 +150,7 @@ impl Handle {
     /// # Examples
     ///
     /// ```no_run
-    /// # mod ringpost { pub use {ringpost_base::id, ringpost_engine::handler::*}; }
+    /// # mod ringpost { pub use ringpost_engine::handler::*; pub mod id { pub use {ringpost_base::id::*, ringpost_common::id::*}; } }
     /// use ringpost::Handle;
     /// use ringpost::id::{InvalidId, UserId};
     ///
