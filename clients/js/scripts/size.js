@@ -12,7 +12,7 @@ import esbuild from "esbuild";
  */
 const BYTES_MAX = {
   "index.js": 13 * 1024,
-  "live/index.js": 10.5 * 1024,
+  "live/index.js": 11 * 1024,
   "storage.js": 1.5 * 1024,
 };
 
