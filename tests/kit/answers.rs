@@ -428,6 +428,9 @@ impl Variant {
             answer["members"] = self.get(&format!("rooms/{room}/members"));
             for member in answer["members"]["members"].as_array_mut().unwrap() {
                 member["read"] = read_count(&member["read"]).into();
+                let hidden = member["hidden_through"].as_u64().unwrap_or(0);
+                let is_hidden = |message: &Value| Position::of(message).offset <= hidden;
+                member["hidden_through"] = messages.partition_point(is_hidden).into();
             }
             for (user, list) in USERS.iter().zip(&mut lists) {
                 let mut entries = list["rooms"].as_array_mut().unwrap().iter_mut();

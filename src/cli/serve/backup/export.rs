@@ -282,7 +282,7 @@ mod tests {
             read: 0,
             count,
             has_read: false,
-            marked: None,
+            is_reader: true,
             is_pending: false,
             notice: 0,
             details: MemberDetails::default().into(),

@@ -107,7 +107,7 @@ pub fn member(room: &str, member: &str, version: u64, offset: Offset) -> Row {
         read: offset,
         count: 0,
         has_read: true,
-        marked: None,
+        is_reader: true,
         is_pending: false,
         notice: 0,
         details: Details::default(),

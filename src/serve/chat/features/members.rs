@@ -391,7 +391,7 @@ pub fn add_member_operation(
         hides_history: false,
         since: version,
         read: last,
-        marked: (last > 0).then_some(0),
+        is_reader: last == 0,
         count: tally::last_number(replica, room),
         has_read: false,
         is_pending: true,

@@ -256,7 +256,7 @@ pub(super) fn report(tx: &mut Transaction<'_>, is_saved: impl Fn(&Replica, &Stre
     };
     let has_read = |row: &Row| {
         row.offset > after
-            && matches!(&row.state.value, Value::Member(it) if it.has_read || it.marked > Some(0))
+            && matches!(&row.state.value, Value::Member(it) if it.has_read || it.details.marked > 0)
     };
     let is_new = tx.owner.reads_reported.is_none();
     let rooms = replica.rows().with_tallies();

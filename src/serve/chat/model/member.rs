@@ -70,7 +70,7 @@ pub struct Membership {
     /// Whether messages with a version below `since` are hidden from the member.
     pub hides_history: bool,
     /// The member has marked everything up to this offset as read. Its unread messages may start
-    /// later: see [`MembershipRecord::marked`].
+    /// later: see [`MembershipRecord::is_reader`].
     pub read: Offset,
 }
 
@@ -87,15 +87,19 @@ impl Membership {
 
 /// The stored form of a membership. See [`Membership`] for the fields that they share.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[allow(
+    clippy::struct_excessive_bools,
+    reason = "they are independent, and fit in the padding"
+)]
 pub struct MembershipRecord {
     pub permissions: Permissions,
     pub hides_history: bool,
     pub since: Version,
     /// Messages up to this offset do not count as unread.
     pub read: Offset,
-    /// How far the member has really read, while `read` is ahead of that because it has skipped
-    /// messages, such as those from before the membership. This is what other members see.
-    pub marked: Option<Offset>,
+    /// Whether the member has really read that far. If it has skipped messages, such as those from
+    /// before the membership, other members see [`MemberDetails::marked`] instead.
+    pub is_reader: bool,
     /// Messages up to this sequence number have been read, or predate `since`.
     pub count: Number,
     /// Whether the member has read or sent anything. If not, `count` only marks where the
@@ -116,13 +120,25 @@ impl MembershipRecord {
 
     /// Returns the offset up to which the member has marked messages as read.
     pub(crate) fn marked_through(&self) -> Offset {
-        self.marked.unwrap_or(self.read)
+        if self.is_reader {
+            self.read
+        } else {
+            self.details.marked
+        }
     }
 
     /// Returns the record of a member that has marked messages as read only up to `through`.
     pub(crate) fn with_marked(self, through: Offset) -> Self {
         let marked = (through < self.read).then_some(through);
-        Self { marked, ..self }
+        self.with_reader(marked.is_none(), marked.unwrap_or(0))
+    }
+
+    /// Sets [`Self::is_reader`] and [`MemberDetails::marked`].
+    pub(crate) fn with_reader(mut self, is_reader: bool, marked: Offset) -> Self {
+        if marked != self.details.marked {
+            self.details = self.details.with(|details| details.marked = marked);
+        }
+        Self { is_reader, ..self }
     }
 
     /// Applies the effect of the member's own message at offset `at`.
@@ -178,6 +194,9 @@ pub struct MemberDetails {
     pub prefs: Prefs,
     /// The version of the last change to `prefs`, or 0.
     pub prefs_version: Version,
+    /// The offset up to which the member has marked messages as read, or 0 if it
+    /// [is a reader](MembershipRecord::is_reader).
+    pub marked: Offset,
 }
 
 /// Shared, immutable [`MemberDetails`]. The default value does not allocate.

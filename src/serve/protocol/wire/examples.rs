@@ -1158,10 +1158,11 @@ fn member_operations() -> Vec<Operation> {
         read: 12,
         count: 6,
         has_read: true,
-        marked: None,
+        is_reader: true,
         is_pending: true,
         notice: 15,
         details: MemberDetails {
+            marked: 0,
             own: NumberSet::new(vec![Run { first: 7, last: 7 }]),
             mentioned: NumberSet::new(vec![Run { first: 8, last: 9 }]),
             data: data(),

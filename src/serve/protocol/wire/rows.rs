@@ -151,7 +151,7 @@ impl Wire for MembershipRecord {
             hides_history: self.hides_history,
             since: self.since.into_proto(),
             read: self.read,
-            marked: self.marked,
+            marked: (!self.is_reader).then_some(self.details.marked),
             count: self.count,
             has_read: self.has_read,
             is_pending: self.is_pending,
@@ -171,6 +171,7 @@ impl Wire for MembershipRecord {
             data: Wire::from_proto(proto.data)?,
             prefs: Wire::from_proto(proto.prefs)?,
             prefs_version: Wire::from_proto(proto.prefs_version)?,
+            marked: number(proto.marked.unwrap_or(0))?,
         };
         Ok(Self {
             permissions: if proto.is_read_only {
@@ -181,7 +182,7 @@ impl Wire for MembershipRecord {
             hides_history: proto.hides_history,
             since: Wire::from_proto(proto.since)?,
             read: number(proto.read)?,
-            marked: proto.marked.map(number).transpose()?,
+            is_reader: proto.marked.is_none(),
             count: number(proto.count)?,
             has_read: proto.has_read,
             is_pending: proto.is_pending,

@@ -34,7 +34,7 @@ fn restored(own: Option<&Versioned>, saved: &Versioned) -> Versioned {
     };
     let unread = MembershipRecord {
         read: 0,
-        marked: None,
+        is_reader: true,
         count: 0,
         has_read: false,
         is_pending: true,
@@ -56,7 +56,7 @@ pub(super) fn saved(replica: &Replica, mut entry: Row) -> Option<Row> {
             // A restore only needs to know whether the last notice covered all messages.
             let is_notified = member.notice > tally::last_offset(replica, &entry.stream);
             (member.read, member.notice) = (0, is_notified.into());
-            member.marked = member.marked.map(|_| 0);
+            *member = member.clone().with_reader(member.is_reader, 0);
         }
         (_, Value::Tally(tally)) => {
             let tally = Arc::make_mut(tally);
@@ -155,7 +155,12 @@ pub(super) fn restore_member_operations(
         let count = saved.count.min(tally::last_number(replica, room));
         if count > member.count {
             (member.count, member.has_read) = (count, saved.has_read);
-            member.marked = saved.marked.map(|_| member.marked_through());
+            let marked = if saved.is_reader {
+                0
+            } else {
+                member.marked_through()
+            };
+            *member = member.clone().with_reader(saved.is_reader, marked);
             member.read = member.read.max(tally::offset_of(replica, room, count));
         }
         if is_saved_newer {

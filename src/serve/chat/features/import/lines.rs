@@ -222,7 +222,7 @@ impl MemberLine<'_> {
             hides_history: self.history == Some(false),
             since,
             read: 0,
-            marked: (!self.reader.unwrap_or(self.read.is_some())).then_some(0),
+            is_reader: self.reader.unwrap_or(self.read.is_some()),
             count: 0,
             has_read: self.read.is_some(),
             is_pending: true,
@@ -324,7 +324,7 @@ pub fn member_line(
     read: Option<u64>,
 ) -> String {
     let prefs = &member.details.prefs;
-    let is_reader = member.marked.is_none();
+    let is_reader = member.is_reader;
     let added_after = (member.since.0 % 1000) as u16;
     to_json(&MemberLine {
         r#type: Kind::Member,
