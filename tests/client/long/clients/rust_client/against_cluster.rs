@@ -151,5 +151,5 @@ async fn survives_drains_behind_a_load_balancer_without_redirects() {
     }
     let redirects = alice.stats().redirects + bob.stats().redirects;
     assert_eq!(redirects, 0);
-    assert!(alice.stats().reconnects + bob.stats().reconnects > 0);
+    assert!(alice.stats().moves + bob.stats().moves > 0);
 }
