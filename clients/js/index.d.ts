@@ -173,8 +173,8 @@ export interface Member {
   permissions: Permissions;
   /** The position up to which the member has marked messages as read. */
   read: Position;
-  /** The member cannot see, and so has not read, the messages up to this offset. */
-  hidden_through?: number;
+  /** The member cannot see, and so has not read, the messages whose `ts` is at most this. */
+  hidden_through_ts?: number;
   /** Member data set by the backend, such as a display name. */
   data: Data;
 }

@@ -252,7 +252,7 @@ export declare function conversations<Body = any>(
 /** Returns the members who have marked a message as read, excluding its sender. */
 export declare function readersOf(
   chat: Pick<ChatSnapshot, "members">,
-  message: { from: string; offset?: number },
+  message: { from: string; offset?: number; ts?: number },
 ): string[];
 
 /**

@@ -86,8 +86,8 @@ pub struct Member {
     pub permissions: Permissions,
     /// The position up to which the member has marked messages as read.
     pub read: Position,
-    /// The member cannot see, and so has not read, the messages up to this offset.
-    pub hidden_through: Option<u64>,
+    /// The member cannot see, and so has not read, the messages whose `ts` is at most this.
+    pub hidden_through_ts: Option<u64>,
     /// The member data set by the backend, as a serialized JSON object.
     #[serde(default = "empty_object", deserialize_with = "raw_json")]
     pub data: String,

@@ -416,6 +416,23 @@ impl Variant {
         codes.filter(|code| !code.is_null()).collect()
     }
 
+    /// Returns the memberships whose read receipts end before their unread messages start.
+    fn partial_readers(&self) -> Vec<(String, &'static str)> {
+        let mut found = Vec::new();
+        for user in USERS {
+            let list = self.get(&format!("users/{user}/rooms"));
+            for entry in list["rooms"].as_array().unwrap() {
+                let room = entry["room"].as_str().unwrap();
+                let page = self.get(&format!("rooms/{room}/members"));
+                let mut members = page["members"].as_array().unwrap().iter();
+                let member = members.find(|member| member["user"] == user).unwrap();
+                let [marked, read] = [member, entry].map(|it| Position::of(&it["read"]).offset);
+                found.extend((1..read).contains(&marked).then(|| (room.to_owned(), user)));
+            }
+        }
+        found
+    }
+
     /// Returns the results of all reads by name, or a contradiction between them.
     fn answers(&self) -> Result<Value, String> {
         // The lists come first, because every other read activates its room.
@@ -428,9 +445,7 @@ impl Variant {
             answer["members"] = self.get(&format!("rooms/{room}/members"));
             for member in answer["members"]["members"].as_array_mut().unwrap() {
                 member["read"] = read_count(&member["read"]).into();
-                let hidden = member["hidden_through"].as_u64().unwrap_or(0);
-                let is_hidden = |message: &Value| Position::of(message).offset <= hidden;
-                member["hidden_through"] = messages.partition_point(is_hidden).into();
+                member["hidden_through_ts"] = member["hidden_through_ts"].is_u64().into();
             }
             for (user, list) in USERS.iter().zip(&mut lists) {
                 let mut entries = list["rooms"].as_array_mut().unwrap().iter_mut();
@@ -638,6 +653,10 @@ pub fn check(database: Database, rounds: usize, steps: usize) {
 
         // An export cannot say that a member has read only the beginning of a message.
         for (room, user) in history.interrupted.drain(..) {
+            perform(&in_memory, &archived, &Action::Read(room, user, None));
+        }
+        // Nor can it say that a member has marked only some of the messages that it skipped.
+        for (room, user) in in_memory.partial_readers() {
             perform(&in_memory, &archived, &Action::Read(room, user, None));
         }
         let mut imported = start("200ms").expect("the database is installed");

@@ -17,10 +17,10 @@ export { keyOf } from "./entries.js";
 const now = () => performance.now();
 
 /** @type {typeof import("../../live.d.ts").readersOf} */
-export const readersOf = ({ members }, { from, offset = Infinity }) =>
+export const readersOf = ({ members }, { from, offset = Infinity, ts = Infinity }) =>
   members
     .filter(({ user, read }) => user !== from && read.offset >= offset)
-    .filter(({ hidden_through = 0 }) => offset > hidden_through)
+    .filter(({ hidden_through_ts = 0 }) => ts > hidden_through_ts)
     .map(({ user }) => user);
 
 /**

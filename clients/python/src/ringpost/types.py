@@ -375,8 +375,8 @@ class RoomMembersMember(TypedDict):
     user: str
     permissions: Permissions
     read: Position
-    hidden_through: NotRequired[int]
-    """The member cannot see, and so has not read, the messages up to this offset."""
+    hidden_through_ts: NotRequired[int]
+    """The member cannot see, and so has not read, the messages whose `ts` is at most this."""
     data: Data
 
 

@@ -109,25 +109,6 @@ impl<'a> Conversation<'a> {
                 > earlier.map_or(0, |entry| entry.offset)
     }
 
-    /// Returns the offset of the last message that is hidden from a member, if any may be. Among
-    /// messages that are no longer stored, it may be a later offset.
-    pub fn hidden_through(&self, member: &Membership) -> Option<Offset> {
-        let since = member.hides_history.then_some(member.since)?;
-        let replica = self.view.replica;
-        let stored = replica.stream(&self.room).and_then(|stream| {
-            let end = stream.entries.partition_point(|it| it.version < since);
-            Some(stream.entries[end.checked_sub(1)?].offset)
-        });
-        let dropped = || {
-            let trail = &replica.rows().tally(&self.room)?.trail;
-            let visible = trail.iter().find(|point| point.newest >= since)?;
-            Some(visible.offset.saturating_sub(1))
-        };
-        let offset = stored.or_else(dropped);
-        Some(offset.unwrap_or_else(|| replica.streams().last_dropped(&self.room)))
-            .filter(|&offset| offset > 0)
-    }
-
     /// Returns the members in name order, starting after `after`.
     pub fn members(&self, after: Option<&UserId>) -> impl Iterator<Item = (&UserId, Membership)> {
         let after = after.map_or(Key::Members, |user| Key::Member(user.clone()));

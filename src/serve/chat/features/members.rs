@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use ringpost_common::error::Outcome;
 use ringpost_common::id::{RoomName, StreamKey, UserId};
 use ringpost_common::rpc::Rpc;
-use ringpost_replication::{Offset, Position};
+use ringpost_replication::Position;
 use serde::{Deserialize, Serialize};
 
 use crate::features::conversation::Conversation;
@@ -209,7 +209,7 @@ impl Command for ListMembers {
                 user: user.clone(),
                 permissions: member.permissions,
                 read: room.view.position(member.read),
-                hidden_through: room.hidden_through(&member),
+                hidden_through_ts: member.hides_history.then(|| member.since.unix_ms()),
                 data,
             });
         }
@@ -277,9 +277,9 @@ pub struct Member {
     pub permissions: Permissions,
     /// The position up to which the member has marked messages as read.
     pub read: Position,
-    /// The member cannot see, and so has not read, the messages up to this offset.
+    /// The member cannot see, and so has not read, the messages whose `ts` is at most this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub hidden_through: Option<Offset>,
+    pub hidden_through_ts: Option<u64>,
     /// The data that a backend has set for the member.
     pub data: Data,
 }

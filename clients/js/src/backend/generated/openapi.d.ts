@@ -1197,9 +1197,9 @@ export interface components {
                 read: components["schemas"]["Position"];
                 /**
                  * Format: int64
-                 * @description The member cannot see, and so has not read, the messages up to this offset.
+                 * @description The member cannot see, and so has not read, the messages whose `ts` is at most this.
                  */
-                hidden_through?: number;
+                hidden_through_ts?: number;
                 data: components["schemas"]["Data"];
             }[];
             /** @description Pass this as `after` to fetch the next page. Omitted on the last page. */

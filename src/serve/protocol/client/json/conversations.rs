@@ -47,9 +47,9 @@ struct MemberObject<'a> {
     user: &'a str,
     permissions: Permissions,
     read: PositionFields,
-    /// The member cannot see, and so has not read, the messages up to this offset.
+    /// The member cannot see, and so has not read, the messages whose `ts` is at most this.
     #[serde(skip_serializing_if = "Option::is_none")]
-    hidden_through: Option<u64>,
+    hidden_through_ts: Option<u64>,
     #[schema(value_type = Data)]
     data: CheckedJson<'a>,
 }
@@ -61,7 +61,7 @@ impl<'a> MemberList<'a> {
             user: member.user.as_str(),
             permissions: member.permissions,
             read: member.read.into(),
-            hidden_through: member.hidden_through,
+            hidden_through_ts: member.hidden_through_ts,
             data: CheckedJson(member.data.as_str()),
         });
         Self {

@@ -205,7 +205,7 @@ pub fn replies() -> Vec<(&'static str, ReplyBody)> {
                 user: user("bob"),
                 permissions,
                 read,
-                hidden_through: None,
+                hidden_through_ts: None,
                 data: data(),
             }],
             more: true,
