@@ -11,6 +11,7 @@ use ringpost_testkit::{Cluster, Signal, cluster};
 use serde_json::{Value, json};
 
 use super::access::{backend, join, send_request, session, start_with_backend, with_backend};
+use super::user_of;
 
 const RULES: &str = "[[room]]\nname = '*'\njoin = 'anyone'\nsend = 'anyone'";
 
@@ -191,7 +192,7 @@ fn a_stopping_node_replies_to_pending_calls_before_it_closes_their_sessions() {
         let keys = KeyFile::of(&[&issuer]);
         let reserved = Cluster::reserve(nodes).with_rules(RULES);
         let mut cluster = start_with_backend(reserved, &keys, address, &["--redirect", mode]);
-        let user = cluster.user_of(0, "u");
+        let user = user_of(&cluster, &issuer, 0);
         let [mut caller, mut idle] = [(); 2].map(|()| {
             let token = issuer.token(&user, 600);
             Client::welcomed(&format!(
@@ -210,7 +211,7 @@ fn a_stopping_node_replies_to_pending_calls_before_it_closes_their_sessions() {
         if nodes == 1 {
             cluster.nodes[0].wait_for_log("clients are waiting for replies");
             let receipt = caller.request(&json!({"type": "call", "id": "late", "method": "m"}));
-            assert_eq!(receipt["code"], "unreachable", "{receipt}");
+            assert_eq!(receipt["error"]["code"], "unreachable", "{receipt}");
         }
         drop(closed);
         let (texts, _) = caller.read_to_close(TIMEOUT);
