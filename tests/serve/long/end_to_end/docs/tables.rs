@@ -41,7 +41,7 @@ const COMMANDS: [&str; 24] = [
 ];
 
 /// Flags of other tools that appear in the docs.
-const THIRD_PARTY_FLAGS: [&str; 30] = [
+const THIRD_PARTY_FLAGS: [&str; 37] = [
     "--format",
     "--install-links",
     "--data-only",
@@ -72,6 +72,13 @@ const THIRD_PARTY_FLAGS: [&str; 30] = [
     "--python",
     "--gen",
     "--applicationServerKey",
+    "--http",
+    "--http-socket",
+    "--http11-socket",
+    "--no-default-features",
+    "--offline",
+    "--package",
+    "--no-install",
 ];
 
 fn help(command: &str) -> String {
