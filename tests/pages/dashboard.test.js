@@ -210,6 +210,8 @@ describe("the dashboard", { skip: withoutBrowser }, () => {
       await cluster.nodes[1].admin(`/v1/rooms/${encodeURIComponent(room)}/members/${encodeURIComponent(user)}`, { method: "PUT" });
       await visit();
       await page.find("room", room);
+      // Starting the tail clears the checkbox.
+      await page.shows("#tail-status", "listening");
       await page.click("#bodies");
       await page.shows("#tail-status", "listening");
       await page.send('["<img src=x>",12345678901234567890]');
