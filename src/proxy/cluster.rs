@@ -316,23 +316,26 @@ impl Host for Cluster {
         locked(&self.joining).record(self.started_at.elapsed(), seed, replies);
     }
 
+    /// Returns the advertised peer address, a space, and the key sources.
     fn describe(&self) -> Bytes {
-        self.key_sources.clone().into()
+        let view = self.view();
+        let address = view.me().map_or("", |me| &me.peer);
+        format!("{address} {}", self.key_sources).into()
     }
 
     fn admit(&self, _: &PeerGate, peer: &Candidate<'_>) -> Result<(), Status> {
         let id = &peer.id.node;
+        let data = String::from_utf8_lossy(peer.data);
+        let (address, key_sources) = data.split_once(' ').unwrap_or_default();
         let views = self.gossip_views.get();
-        if views.is_some_and(|views| is_early_successor(&views.borrow(), peer.id)) {
+        if views.is_some_and(|views| is_early_successor(&views.borrow(), peer.id, address)) {
             let reason = format!("the previous process of {id} is still handing off its keys");
             return Err(Status::already_exists(reason));
         }
         // Rejecting a peer for its `--key` would split the cluster during a rolling change of it.
-        if peer.data != self.key_sources.as_bytes()
-            && locked(&self.key_mismatch_log).allow().is_some()
-        {
+        if key_sources != self.key_sources && locked(&self.key_mismatch_log).allow().is_some() {
             warn!(node = %self.me, peer = %id, ours = self.key_sources,
-                theirs = %Quoted::new(&String::from_utf8_lossy(peer.data)),
+                theirs = %Quoted::new(key_sources),
                 "a peer has a different --key, so a user or room can end up on two instances");
         }
         Ok(())

@@ -253,7 +253,7 @@ struct RecordFilter {
     /// When the last event happened.
     now: Duration,
     /// The processes that no successor may replace yet. See [`Policy::waits_for_draining`].
-    draining: BTreeMap<NodeId, Generation>,
+    draining: BTreeMap<NodeId, Member>,
     /// The probe that the current event has sent, and the one whose response it has received. foca
     /// only exposes these in packets.
     probe_sent: Option<ProbeId>,
@@ -305,7 +305,8 @@ impl RecordFilter {
             return true;
         }
         let draining = self.draining.get(&identity.id);
-        let is_early = draining.is_some_and(|generation| identity.generation > *generation);
+        let is_early =
+            draining.is_some_and(|it| it.must_precede(identity.generation, &identity.peer));
         if !self.validate(identity) || is_early {
             return false;
         }
@@ -333,7 +334,7 @@ impl RecordFilter {
         self.draining = members
             .iter()
             .filter(|it| policy.waits_for_draining && it.is_handing_off())
-            .map(|member| (member.id.clone(), member.generation))
+            .map(|member| (member.id.clone(), member.clone()))
             .collect();
         self.distrusted
             .retain(|_, at| now < *at + DISTRUST_RETURNED_FOR);

@@ -116,6 +116,12 @@ impl Member {
         self.standing.is_serving && self.draining && self.state != MemberState::Down
     }
 
+    /// Returns whether another process with its ID, at the address `peer`, must wait for it to hand
+    /// off. One at the same address need not: this one has exited, and we missed its last packets.
+    pub fn must_precede(&self, generation: Generation, peer: &str) -> bool {
+        self.is_handing_off() && self.generation < generation && *self.peer != *peer
+    }
+
     /// Returns the first record of a process: alive, with full standing, weight 1 and no zone.
     pub fn new(id: NodeId, generation: Generation, peer: &str, url: &str) -> Self {
         Self {

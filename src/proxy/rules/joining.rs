@@ -201,13 +201,13 @@ impl Joining {
     }
 }
 
-/// Returns whether a caller must wait for a stopping process with its ID.
+/// Returns whether a caller, which advertises `peer`, must wait for a stopping process with its ID.
 ///
 /// Membership ignores such a caller's record, whoever passes it on. Rejecting its calls as well tells
 /// it why, and keeps it from declaring down the nodes that ignore it.
-pub fn is_early_successor(view: &View, caller: &PeerId) -> bool {
+pub fn is_early_successor(view: &View, caller: &PeerId, peer: &str) -> bool {
     view.member(&caller.node)
-        .is_some_and(|it| it.is_handing_off() && it.generation < caller.generation)
+        .is_some_and(|it| it.must_precede(caller.generation, peer))
 }
 
 /// Returns the other members that are up.

@@ -171,8 +171,9 @@ fn execute_outputs(world: &mut World, pid: Pid) {
 
 /// Returns whether a process accepts gossip from another.
 fn admits(world: &World, to: Pid, from: Pid) -> bool {
-    let caller = PeerId::from(&**world.nodes[from].membership.identity());
-    !is_early_successor(&world.nodes[to].membership.view(), &caller)
+    let caller = world.nodes[from].membership.identity();
+    let view = world.nodes[to].membership.view();
+    !is_early_successor(&view, &PeerId::from(&**caller), &caller.peer)
 }
 
 fn exchange(world: &mut World, pid: Pid, target: Target, request: Exchange) {

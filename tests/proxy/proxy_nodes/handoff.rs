@@ -398,3 +398,22 @@ fn a_replacement_with_the_same_id_waits_until_the_handoff_is_over() {
     proxies.assert_handed_off(next, &key, done);
     proxies.node(2).wait_ready();
 }
+
+#[test]
+fn a_restart_at_the_same_address_does_not_wait_for_a_departure_that_was_missed() {
+    let mut proxies = Proxies::reserve(2, &[DELAY_FLAG]).started();
+    let key = proxies.key_of(1);
+    let (_client, mut app) = proxies.tunnel((0, &key, 1));
+    proxies.cluster.signal(&[1], Signal::Terminate);
+    app.expect_close(true, 1012);
+    wait_until(scaled(TIMEOUT), "n1 sees n2 stopping", || {
+        ring(proxies.node(0)) == ["n1"]
+    });
+    proxies.cluster.signal(&[1], Signal::Kill);
+    proxies.cluster.nodes[1].start();
+    wait_until(scaled(TIMEOUT), "the new process is ready", || {
+        let reason = proxies.node(1).check_ready().err().unwrap_or_default();
+        assert!(!reason.contains("handing off"), "{reason}");
+        reason.is_empty()
+    });
+}
