@@ -29,7 +29,9 @@ describe("the installation instructions", () => {
     const top = await mkdtemp(join(tmpdir(), "ringpost-"));
     test.after(() => rm(top, { recursive: true }));
     const [library, clone, project] = [join(REPOSITORY, "clients/js"), join(top, "clone"), join(top, "project")];
-    await cp(library, join(clone, "clients/js"), { recursive: true, filter: (path) => !["node_modules", "cjs", "test"].includes(basename(path)) });
+    // Other tests create and remove hidden directories meanwhile.
+    const filter = (path) => !/^(node_modules|cjs|test|\..*-\w+)$/.test(basename(path));
+    await cp(library, join(clone, "clients/js"), { recursive: true, filter });
     await mkdir(project);
     await writeFile(join(project, "package.json"), "{}");
 
