@@ -2,7 +2,7 @@
 //! here fails, users cannot upgrade.
 //!
 //! `tests/data/record` wrote the fixtures with each release's own binary. They are never
-//! regenerated.
+//! regenerated. Only the recorded responses follow the API's renames, such as `permissions`.
 
 use std::collections::BTreeMap;
 use std::fs;
