@@ -102,6 +102,7 @@ pub(super) async fn start_raft(
     store: &Store,
     network: Network,
 ) -> Option<Raft<Types, Store>> {
+    let electorate = store.with(|log| log.head().electorate).ok()?;
     let config = openraft::Config {
         heartbeat_interval: HEARTBEAT_MS,
         election_timeout_min: millis(RAFT_LEASE / 2),
@@ -109,6 +110,9 @@ pub(super) async fn start_raft(
         // The `election` module decides when to campaign.
         enable_elect: false,
         enable_pre_vote: Some(true),
+        // This makes a former coordinator campaign at startup without a pre-vote, which can depose
+        // its successor. Only a sole voter is sure to have none.
+        enable_leader_restore: Some(electorate.voters().all(|other| *other == voter)),
         install_snapshot_timeout: 10_000,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(SNAPSHOT_AFTER),
         max_in_snapshot_log_to_keep: ENTRIES_KEPT,

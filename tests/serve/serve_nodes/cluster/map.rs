@@ -228,6 +228,36 @@ fn intact_disks_preserve_incarnations_and_voters() {
 }
 
 #[test]
+fn a_former_coordinator_that_restarts_does_not_depose_its_successor() {
+    let mut nodes = Nodes::new(3).with_disks();
+    nodes.start(0..3);
+    // Within a term, Raft prefers the vote for the higher ID. Repeat until that is the old one.
+    loop {
+        let former = nodes.settled().coordinator.expect("a coordinator");
+        let index = nodes.configs.iter().position(|config| config.id == former);
+        nodes.crash(index);
+        let survivors: Vec<_> = (0..3).filter(|other| Some(*other) != index).collect();
+        let coordinators = |nodes: &Nodes| {
+            let coordinator =
+                |index: &usize| nodes.running[*index].as_ref()?.map_state().coordinator;
+            survivors.iter().map(coordinator).collect::<Vec<_>>()
+        };
+        wait_until(scaled(TIMEOUT), "the others elect a successor", || {
+            let reported = coordinators(&nodes);
+            reported[0] == reported[1] && reported[0].as_ref().is_some_and(|id| *id != former)
+        });
+        let elected = coordinators(&nodes);
+        nodes.start(index);
+        holds_for(Duration::from_secs(1), "the successor stays", || {
+            coordinators(&nodes) == elected
+        });
+        if elected[0] < Some(former) {
+            break;
+        }
+    }
+}
+
+#[test]
 fn snapshots_compact_the_log_and_a_lagging_node_catches_up() {
     let mut nodes = Nodes::new(3).with_disks();
     nodes.start(0..3);
