@@ -32,7 +32,8 @@ use crate::session::Permissions;
 /// to clone. Message IDs, ordering and limits work as they do in the HTTP API.
 ///
 /// Once the node has stopped, every operation fails with [`ErrorCode::Unreachable`] or
-/// [`ErrorCode::Unknown`].
+/// [`ErrorCode::Unknown`]. While the last nodes of a cluster without data directories stop, writes
+/// already fail with [`ErrorCode::Unreachable`], because the archive might not receive them.
 #[derive(Debug, Clone)]
 pub struct Handle {
     pub(crate) router: Arc<Router>,
@@ -95,7 +96,7 @@ pub enum Change {
 
 /// A message or change that has been submitted. Await it to get the [`Receipt`].
 ///
-/// The message is sent whether or not this value is awaited.
+/// The message is sent whether or not this value is awaited, but only the receipt reports a failure.
 #[derive(Debug)]
 pub struct Sent {
     handle: Handle,

@@ -56,5 +56,8 @@ pub trait Handler: Send + Sync + 'static {
     async fn on_error(&self, session: &Session, error: SessionError) {}
 
     /// Called when a session has ended for any reason. The session can no longer receive messages.
+    ///
+    /// A stopping node keeps shutting down during this call, so its [writes](super::Handle) may
+    /// fail.
     async fn on_close(&self, session: &Session) {}
 }

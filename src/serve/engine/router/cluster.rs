@@ -416,7 +416,7 @@ impl Cluster {
         self.rejects_writes.load(Ordering::Relaxed)
     }
 
-    /// Makes the HTTP API read-only for the rest of a drain.
+    /// Rejects the writes of the HTTP API, the outbox and every handle for the rest of a drain.
     pub fn start_rejecting_writes(&self) {
         self.rejects_writes.store(true, Ordering::Relaxed);
     }

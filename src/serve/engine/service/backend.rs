@@ -190,7 +190,16 @@ impl BackendService {
         receipt.await.unwrap_or_else(|_| ErrorCode::Unknown.into())
     }
 
-    /// Counts a message and sends it, unless it is stale or could not reserve `memory`.
+    /// Fails if a write could no longer be saved before this node stops.
+    pub(super) fn check_writable(&self) -> Result<(), ErrorCode> {
+        if self.router.cluster.rejects_writes() {
+            return Err(ErrorCode::Unreachable);
+        }
+        Ok(())
+    }
+
+    /// Counts a message and sends it, unless it is stale, could not reserve `memory`, or comes too
+    /// late in a drain.
     fn send_with(
         &self,
         memory: Option<OwnedSemaphorePermit>,
@@ -205,7 +214,8 @@ impl BackendService {
         counters.received_bytes.inc_by(send.body.len() as u64);
         let (sender, receipt) = oneshot::channel();
         // The process may have been paused partway through a batch.
-        if read_at.is_some_and(|read_at| self.router.pause_detector.is_stale(read_at)) {
+        let is_stale = read_at.is_some_and(|read_at| self.router.pause_detector.is_stale(read_at));
+        if is_stale || self.check_writable().is_err() {
             let _ = sender.send(ErrorCode::Unreachable.into());
         } else if let Some(memory) = memory {
             let pending = PendingReceipt::new(sender, memory, read_at);
@@ -465,6 +475,7 @@ impl BackendService {
         removal: &Removal,
         id: Option<MessageKey>,
     ) -> Result<u64, ErrorCode> {
+        self.check_writable()?;
         // A removal commits a tombstone at one owner. When removing a sender's messages, we then
         // have every node search its streams for them, and wait for the archive last.
         //

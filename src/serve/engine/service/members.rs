@@ -36,6 +36,7 @@ impl BackendService {
         room: &RoomName,
         update: MemberUpdate,
     ) -> Result<u64, Rejection> {
+        self.check_writable()?;
         let users = update.added().len() + update.removed().len();
         let workflow = |done| calls::update_members(room.clone(), update, done);
         self.call(users, workflow).await
@@ -157,6 +158,7 @@ impl BackendService {
         room: &RoomName,
         key: Option<&IdempotencyKey>,
     ) -> Result<u64, Rejection> {
+        self.check_writable()?;
         let id = key.map(|key| key.id(&StreamKey::Room(room.clone()), "erase room"));
         let workflow = |done| calls::erase_room(room.clone(), id, done);
         self.call(LARGE_CALL_WEIGHT, workflow).await
@@ -172,6 +174,7 @@ impl BackendService {
         user: &UserId,
         key: Option<&IdempotencyKey>,
     ) -> Result<u64, Rejection> {
+        self.check_writable()?;
         let id = key.map(|key| key.id(&user.into(), "erase memberships"));
         let workflow = |done| calls::erase_user(user.clone(), id, done);
         let mut memberships = pin!(self.call(LARGE_CALL_WEIGHT, workflow));

@@ -1,17 +1,19 @@
-//! Backend requests that run into an unresponsive node or a full queue.
+//! Backend requests that run into an unresponsive node, a full queue or a stopping node.
 
 use std::sync::Arc;
 
 use futures_util::FutureExt as _;
-use ringpost_common::error::Outcome;
+use ringpost_common::error::{ErrorCode, Outcome};
 use ringpost_common::id::{RoomName, StreamKey, UserId};
 use ringpost_common::rpc::SafeInteger;
 use ringpost_protocol::api::sessions::{CustomClose, Selection, SessionAction, SessionCommand};
 use ringpost_protocol::client::{Qos, Recipient, SendMeta, SendRequest};
 use ringpost_protocol::link::{ReplyBody, Request};
+use tokio_util::sync::CancellationToken;
 
 use super::request_self;
-use crate::router::testing::{session, with_silent_peer};
+use crate::handler::Handle;
+use crate::router::testing::{session, standalone_node, with_silent_peer};
 use crate::service::BackendService;
 use crate::session::{Permissions, SessionCommands};
 
@@ -90,6 +92,23 @@ async fn paced_messages_leave_capacity_for_others() {
     // An immediate receipt would be a rejection. There is none, so the message was queued.
     let receipt = service.send(&from, &message(100), None).try_recv();
     assert!(receipt.is_err(), "{receipt:?}");
+}
+
+#[tokio::test]
+async fn a_handle_rejects_writes_that_could_no_longer_be_archived() {
+    let router = Arc::new(standalone_node(1 << 20).0);
+    let handle = Handle::new(
+        Arc::clone(&router),
+        Arc::new(BackendService::new(Arc::clone(&router))),
+        Arc::new(Permissions::new(Arc::clone(&router))),
+        CancellationToken::new(),
+    );
+    let room = handle.room(&RoomName::new("r").unwrap());
+    router.cluster.start_rejecting_writes();
+    let receipt = room.send(&bob(), "late").into_future().now_or_never();
+    assert_eq!(receipt, Some(ErrorCode::Unreachable.into()));
+    let removed = room.remove_member(&bob()).now_or_never();
+    assert_eq!(removed, Some(Err(ErrorCode::Unreachable.into())));
 }
 
 #[test]
