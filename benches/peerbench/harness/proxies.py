@@ -38,9 +38,9 @@ NGINX_BUFFERS = "client_body_buffer_size {0}; proxy_buffer_size {0}; proxy_buffe
 
 
 def use_unpacked_programs():
-    """Makes the packages that `.ci/run tools` unpacks available to child processes."""
+    """Falls back on the packages that `.ci/run tools` unpacks, for programs that are not on the PATH."""
     folder = Path(os.environ.get("RINGPOST_PROXIES", ROOT / "target/proxies")).resolve()
-    os.environ["PATH"] = f"{folder}/usr/sbin:{os.environ['PATH']}:/usr/sbin"
+    os.environ["PATH"] = f"{os.environ['PATH']}:{folder}/usr/sbin:/usr/sbin"
     if libraries := [*folder.glob("usr/lib"), *folder.glob("usr/lib/*-linux-*")]:
         os.environ["LD_LIBRARY_PATH"] = ":".join(map(str, libraries))
 
