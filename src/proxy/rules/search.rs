@@ -14,8 +14,11 @@ use super::target::Refusal;
 /// How long a request waits for an app. This outlasts the detection of a dead node (about 2 s) and
 /// of a dead app (about 6 s).
 pub const ROUTE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a request waits for a release, in addition to the handoff delay.
+/// How long a request waits for each release, in addition to the handoff delay.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(15);
+/// How many releases a request waits for. It can miss its turn if its key moves again right away.
+/// With the default delay, the total stays below the 60 s that load balancers commonly allow.
+const RELEASES_MAX: u32 = 3;
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(20);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 /// The longest useful walk leads to the owner, to a former holder, and back to the owner. Beyond
@@ -33,6 +36,9 @@ pub struct Search {
     entry: NodeId,
     handoff_delay: Duration,
     referrals: u8,
+    /// The node that was last releasing the key, and how many have been.
+    releaser: Option<NodeId>,
+    releases: u32,
     backoff: Backoff,
 }
 
@@ -45,6 +51,8 @@ impl Search {
             entry: entry.clone(),
             handoff_delay,
             referrals: 0,
+            releaser: None,
+            releases: 0,
             backoff: Backoff::spread(RETRY_DELAY_MIN, RETRY_DELAY_MIN, RETRY_DELAY_MAX),
         }
     }
@@ -59,7 +67,11 @@ impl Search {
                 return None;
             }
             Refusal::Releasing(remaining) => {
-                self.timeout = RELEASE_TIMEOUT + self.handoff_delay;
+                if self.releaser.as_ref() != Some(&self.node) {
+                    self.releaser = Some(self.node.clone());
+                    self.releases = RELEASES_MAX.min(self.releases + 1);
+                }
+                self.timeout = (RELEASE_TIMEOUT + self.handoff_delay) * self.releases;
                 self.backoff.reset();
                 RETRY_DELAY_MIN.max(*remaining)
             }
@@ -72,5 +84,22 @@ impl Search {
     /// Shortens the pauses again, because the nodes settle soon after a change.
     pub fn on_ring_change(&mut self) {
         self.backoff.reset();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::rules::fixture::id;
+
+    #[test]
+    fn each_release_extends_the_wait_up_to_a_limit() {
+        let mut search = Search::new(&id(1), Duration::from_secs(3));
+        let timeouts = [2, 2, 3, 2, 3].map(|holder| {
+            search.advance(&Refusal::Elsewhere(id(holder)), 0);
+            search.advance(&Refusal::Releasing(Duration::ZERO), 0);
+            search.timeout.as_secs()
+        });
+        assert_eq!(timeouts, [18, 18, 36, 54, 54]);
     }
 }
