@@ -1,4 +1,4 @@
-//! Quotas this node's [`Holds`] between its tasks, and tells connections when their key is released.
+//! Shares this node's [`Holds`] between its tasks, and tells connections when their key is released.
 //!
 //! One lock covers accepting a request, answering a question and changing views, which must exclude
 //! each other.

@@ -1,4 +1,4 @@
-//! Quotas the cluster's slowdown, which gossip measures, with the rest of the node.
+//! Shares the cluster's slowdown, which gossip measures, with the rest of the node.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Quotas the sessions that read the archive among users, so that one user with many requests holds up only its own.
+//! Shares the sessions that read the archive among users, so that one user with many requests holds up only its own.
 
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;

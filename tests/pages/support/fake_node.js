@@ -8,7 +8,7 @@ const POLICY = "default-src 'none'; script-src 'self'; style-src 'self'; img-src
 const CONTENT_TYPES = { html: "text/html", css: "text/css", js: "text/javascript", svg: "image/svg+xml" };
 
 /**
- * Returns a node's share of the ring. Quotas increase with the index and sum to 1.
+ * Returns a node's share of the ring. Shares increase with the index and sum to 1.
  * @param {number} index
  * @param {number} count
  */

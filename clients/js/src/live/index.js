@@ -118,7 +118,7 @@ export function conversations(client, { storage, user } = {}) {
   }
 
   /**
-   * Quotas the outbox with other tabs and clients through the given storage.
+   * Shares the outbox with other tabs and clients through the given storage.
    * @param {typeof outboxStorage} next
    */
   function mirror(next) {

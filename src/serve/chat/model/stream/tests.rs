@@ -12,7 +12,7 @@ const LIMITS: StreamLimits = StreamLimits {
     ids_max: 200,
     when_full: WhenFull::Reject,
 };
-const SHARES: Quotas = Quotas {
+const QUOTAS: Quotas = Quotas {
     node_percent: 100,
     inbox_percent: 30,
 };
@@ -39,7 +39,7 @@ fn append_to(stream: &mut Stream, from: &str) -> Offset {
 fn fill(stream: &mut Stream, from: &str) -> (usize, Outcome) {
     let mut count = 0;
     loop {
-        if let Err(full) = stream.admit(&message_from(from), false, &LIMITS, SHARES) {
+        if let Err(full) = stream.admit(&message_from(from), false, &LIMITS, QUOTAS) {
             return (count, full);
         }
         append_to(stream, from);
@@ -59,14 +59,14 @@ fn users_have_an_inbox_quota_but_backends_do_not() {
     }
     assert_eq!(fill(&mut stream, "dave"), (10, Outcome::InboxFull));
     assert_eq!(fill(&mut stream, "backend"), (100, Outcome::InboxFull));
-    let room_outcome = stream.admit(&message_from("dave"), true, &LIMITS, SHARES);
+    let room_outcome = stream.admit(&message_from("dave"), true, &LIMITS, QUOTAS);
     assert_eq!(room_outcome, Err(Outcome::Busy));
 }
 
 #[test]
 fn id_limit_bounds_messages_that_are_read_immediately() {
     let mut stream = Stream::new(None, 0);
-    let admit = |stream: &Stream| stream.admit(&message_from("backend"), false, &LIMITS, SHARES);
+    let admit = |stream: &Stream| stream.admit(&message_from("backend"), false, &LIMITS, QUOTAS);
     for _ in 0..LIMITS.ids_max {
         assert_eq!(admit(&stream), Ok(Vec::new()));
         let offset = append_to(&mut stream, "backend");
@@ -88,7 +88,7 @@ fn displaces_own_messages_at_quota_and_otherwise_the_oldest_of_the_same_origin()
         when_full: WhenFull::DropOldest,
         ..LIMITS
     };
-    let displaced = |from| stream.admit(&message_from(from), false, &limits, SHARES);
+    let displaced = |from| stream.admit(&message_from(from), false, &limits, QUOTAS);
     assert_eq!(displaced("backend"), Ok(vec![1]));
     assert_eq!(displaced("dave"), Ok(vec![101]), "below the quota");
     assert_eq!(displaced("bob"), Ok(vec![131]), "at the quota");
