@@ -13,7 +13,7 @@ use ringpost_base::util::lock::locked;
 use ringpost_cluster::membership::Input;
 use ringpost_cluster::membership::seeds::{FailedSeeds, SeedReply};
 use ringpost_cluster::ring::view::{MemberState, Standing, View};
-use ringpost_net::peer::{Candidate, Command, Host, PeerGate, Slowdown};
+use ringpost_net::peer::{Candidate, Command, Host, PeerGate, Slowdown, metadata};
 use ringpost_net::runtime::log_throttle::LogThrottle;
 use ringpost_net::runtime::supervisor::propagate_panic;
 use ringpost_net::runtime::tasks::Tasks;
@@ -31,7 +31,7 @@ use crate::metrics::Metrics;
 use crate::peers::{Call, Peers};
 use crate::rules::health::{Health, Refusals};
 use crate::rules::holds::{Ask, Holds};
-use crate::rules::joining::{Entry, Joining, Obstacle, is_early_successor};
+use crate::rules::joining::{Entry, Joining, Obstacle, is_early_successor, is_hidden_predecessor};
 use crate::rules::mode::AppState;
 use crate::rules::target::is_stopping;
 use crate::socket::is_exhaustion;
@@ -323,14 +323,21 @@ impl Host for Cluster {
         format!("{address} {}", self.key_sources).into()
     }
 
-    fn admit(&self, _: &PeerGate, peer: &Candidate<'_>) -> Result<(), Status> {
+    fn admit(&self, gate: &PeerGate, peer: &Candidate<'_>) -> Result<(), Status> {
         let id = &peer.id.node;
         let data = String::from_utf8_lossy(peer.data);
         let (address, key_sources) = data.split_once(' ').unwrap_or_default();
-        let views = self.gossip_views.get();
-        if views.is_some_and(|views| is_early_successor(&views.borrow(), peer.id, address)) {
-            let reason = format!("the previous process of {id} is still handing off its keys");
-            return Err(Status::already_exists(reason));
+        if let Some(views) = self.gossip_views.get() {
+            let view = Arc::clone(&views.borrow());
+            if is_hidden_predecessor(&view, peer.id) {
+                locked(&self.joining).record_predecessor(self.started_at.elapsed());
+            }
+            if is_early_successor(&view, peer.id, address) {
+                let reason = format!("the previous process of {id} is still handing off its keys");
+                let mut status = Status::already_exists(reason);
+                metadata::set_caller(status.metadata_mut(), &gate.caller());
+                return Err(status);
+            }
         }
         // Rejecting a peer for its `--key` would split the cluster during a rolling change of it.
         if key_sources != self.key_sources && locked(&self.key_mismatch_log).allow().is_some() {

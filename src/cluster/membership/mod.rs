@@ -71,7 +71,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 use self::health::{Health, WITNESSES};
 use self::latency::{ProbeId, RoundTrips};
 use self::reachability::Reachability;
-use crate::ring::view::{Member, MemberState, Metadata, Standing, View};
+use crate::ring::view::{Member, MemberState, Metadata, PeerId, Standing, View};
 use crate::ring::{Partitions, Seed};
 
 pub use self::health::HealthFeedback;
@@ -252,7 +252,7 @@ struct RecordFilter {
     suspects: BTreeMap<NodeId, Duration>,
     /// When the last event happened.
     now: Duration,
-    /// The processes that no successor may replace yet. See [`Policy::waits_for_draining`].
+    /// The members that are draining, if [`Policy::waits_for_draining`] is set.
     draining: BTreeMap<NodeId, Member>,
     /// The probe that the current event has sent, and the one whose response it has received. foca
     /// only exposes these in packets.
@@ -333,7 +333,7 @@ impl RecordFilter {
     fn observe(&mut self, now: Duration, members: &[Member], policy: Policy) {
         self.draining = members
             .iter()
-            .filter(|it| policy.waits_for_draining && it.is_handing_off())
+            .filter(|it| policy.waits_for_draining && it.draining)
             .map(|member| (member.id.clone(), member.clone()))
             .collect();
         self.distrusted
@@ -526,6 +526,9 @@ impl<C: foca::Codec<Identity>> foca::Codec<Identity> for FilteringCodec<C> {
 pub enum Input {
     Packet(Bytes),
     ExchangeResponse(Exchange),
+    /// This process has rejected an exchange, because it knows a predecessor of this node. See
+    /// [`Policy::waits_for_draining`].
+    IdInUse(PeerId),
     /// Leave the ring but remain a member.
     Drain {
         /// See [`Member::leaving`].
@@ -810,6 +813,13 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
                     }
                 }
             }
+            Input::IdInUse(peer) => {
+                // The peer ignores our probes, but it is alive.
+                self.runtime.take_timers(|timer| {
+                    matches!(timer, Timer::ChangeSuspectToDown { member_id, .. }
+                        if PeerId::from(&**member_id) == peer)
+                });
+            }
             Input::Drain {
                 is_leaving,
                 restarts,
@@ -857,10 +867,24 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
                 let _ = self.foca.handle_timer(timer, &mut self.runtime);
             }
         }
+        self.query_new_suspects();
         if now >= self.exchange_at {
             self.exchange();
         }
         self.after_event();
+    }
+
+    /// Has a node that is not serving yet call the members that have just failed its probe.
+    ///
+    /// They may be ignoring its packets in favor of another process with its ID. If so, they either
+    /// refute the suspicion in their response, or cause an [`Input::IdInUse`].
+    fn query_new_suspects(&mut self) {
+        for suspect in std::mem::take(&mut self.runtime.new_suspects) {
+            if !self.identity().standing.is_serving {
+                let target = Target::Peer(Arc::clone(&suspect.id().peer));
+                self.send_exchange(target, vec![suspect]);
+            }
+        }
     }
 
     /// Returns true if gossip rounds have nothing to spread, and are not needed to measure stalls.
@@ -1291,6 +1315,8 @@ struct FocaRuntime {
     /// Gossip rounds that came due with nothing to spread. They wait here for the next update, so
     /// that they do not wake an idle node.
     parked_gossip: Vec<Timer<Identity>>,
+    /// The members that have failed a probe during the current timeout.
+    new_suspects: Vec<Record>,
     health: Health,
     /// See [`Membership::slowdown`]. It stretches every timer.
     slowdown: f64,
@@ -1305,6 +1331,7 @@ impl Default for FocaRuntime {
             outputs: VecDeque::new(),
             timers: BinaryHeap::new(),
             parked_gossip: Vec::new(),
+            new_suspects: Vec::new(),
             health: Health::default(),
             slowdown: 1.0,
             is_declared_down: false,
@@ -1417,6 +1444,15 @@ impl Runtime<Identity> for &mut FocaRuntime {
     }
 
     fn submit_after(&mut self, event: Timer<Identity>, after: Duration) {
+        if let Timer::ChangeSuspectToDown {
+            member_id,
+            incarnation,
+            ..
+        } = &event
+        {
+            let suspect = Record::new(member_id.clone(), *incarnation, State::Suspect);
+            self.new_suspects.push(suspect);
+        }
         let multiplier = if is_timeout(&event) {
             self.health.timeout_multiplier(self.now)
         } else {

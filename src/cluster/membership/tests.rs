@@ -812,3 +812,25 @@ fn a_new_node_exchanges_eagerly_only_while_the_cluster_is_forming() {
     );
     assert!(next_interval(&mut membership) > eager);
 }
+
+#[test]
+fn a_starting_node_does_not_declare_down_a_member_that_rejects_it() {
+    let state_after_silence = |rejecting: Identity| {
+        let starting = node("a", 1).revised(|it| it.standing.is_serving = false);
+        let config = GossipConfig::default();
+        let mut own = Membership::new(starting, "test", Vec::new(), config, TableCodec, 1);
+        receive(&mut own, "b", Vec::new());
+        while let Some(at) = own.next_deadline().filter(|at| *at < 60 * NOW) {
+            own.on_timeout(at);
+            while let Some(output) = own.poll_output() {
+                if matches!(output, Output::Exchange(..)) {
+                    own.handle(at, Input::IdInUse(PeerId::from(&*rejecting)));
+                }
+            }
+        }
+        state(&own, "b").unwrap()
+    };
+    assert_eq!(state_after_silence(node("b", 1)), MemberState::Suspect);
+    // A successor at the same address proves nothing about its predecessor.
+    assert_eq!(state_after_silence(node("b", 2)), MemberState::Down);
+}

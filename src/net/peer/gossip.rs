@@ -32,6 +32,7 @@ use futures_util::FutureExt as _;
 use futures_util::stream::{self, StreamExt as _};
 use ringpost_base::config::NodeConfig;
 use ringpost_base::error::RunError;
+use ringpost_base::id::{Generation, NodeId};
 use ringpost_base::util::lock::locked;
 use ringpost_cluster::membership::seeds::{Failure, SeedReply};
 use ringpost_cluster::membership::{
@@ -235,7 +236,7 @@ impl GossipDriver {
         }
     }
 
-    /// Quotas the slowdown with the rest of the node, and logs when it becomes large and when it
+    /// Shares the slowdown with the rest of the node, and logs when it becomes large and when it
     /// ends.
     fn publish_slowdown(&mut self) {
         self.membership
@@ -303,8 +304,11 @@ impl GossipDriver {
                 if is_seed && let Some(node) = pool.member_at_seed(&address) {
                     return Ok(node);
                 }
-                let response = pool.exchange(&address, request.clone(), is_seed).await?;
-                let response = decode(&pool.gate, response)?;
+                let response = pool.exchange(&address, request.clone(), is_seed).await;
+                if let Some(peer) = response.as_ref().err().and_then(id_in_use_at) {
+                    let _ = commands.send(Command::Input(Input::IdInUse(peer))).await;
+                }
+                let response = decode(&pool.gate, response?)?;
                 let node = PeerId::from(&**response.from.id());
                 if is_seed && let Some(peer) = locked(&pool.peers).get_mut(&address) {
                     peer.seed = Some(node.clone());
@@ -355,6 +359,15 @@ impl GossipDriver {
             }
         });
     }
+}
+
+/// Returns the node that has rejected an exchange because an ID is in use, if that is the error. It
+/// is this node itself if the gate has rejected the response.
+fn id_in_use_at(error: &Status) -> Option<PeerId> {
+    let sender = super::metadata::caller(error.metadata())?;
+    let node = NodeId::new(&sender.node).ok()?;
+    let generation = Generation(sender.generation);
+    (error.code() == Code::AlreadyExists).then_some(PeerId { node, generation })
 }
 
 /// Decodes a peer's member list, skipping and counting any invalid members.

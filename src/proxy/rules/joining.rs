@@ -74,7 +74,8 @@ pub struct Joining {
     seeds: BTreeMap<String, Option<BTreeMap<String, Address>>>,
     /// When this node first waited for another to be reached.
     met_at: Option<Duration>,
-    /// When a seed last said that a predecessor has this node's ID.
+    /// When there was last a sign of a predecessor that is not among the members: this node's, or
+    /// another's.
     preceded_at: Duration,
 }
 
@@ -91,7 +92,7 @@ impl Joining {
     /// Records the latest reply from each address of a seed.
     pub fn record(&mut self, now: Duration, seed: &str, replies: Vec<(String, SeedReply)>) {
         if replies.iter().any(|(_, it)| *it == SeedReply::IdInUse) {
-            self.preceded_at = now;
+            self.record_predecessor(now);
         }
         let mut known = self.seeds.remove(seed).flatten();
         let update = |(name, reply): (String, SeedReply)| {
@@ -116,6 +117,11 @@ impl Joining {
         };
         let addresses = replies.into_iter().map(update).collect();
         self.seeds.insert(seed.to_owned(), Some(addresses));
+    }
+
+    /// Records a sign of a process that may still hold keys, although its successor has started.
+    pub fn record_predecessor(&mut self, now: Duration) {
+        self.preceded_at = now;
     }
 
     /// Decides whether the node may serve now. `awaited` is [`Holds::awaited`] for this view.
@@ -194,7 +200,8 @@ impl Joining {
         if !is_seed {
             return Err(Obstacle::NotASeed);
         }
-        // A sole seed gives a running cluster time to call it, rather than its predecessor.
+        // A sole seed gives a running cluster time to call it, rather than its predecessor. It also
+        // waits out a hidden predecessor, which cannot be asked for its keys.
         (!addresses.is_empty() || now >= self.preceded_at + SILENCE)
             .then_some(())
             .ok_or(Obstacle::Searching)
@@ -208,6 +215,14 @@ impl Joining {
 pub fn is_early_successor(view: &View, caller: &PeerId, peer: &str) -> bool {
     view.member(&caller.node)
         .is_some_and(|it| it.must_precede(caller.generation, peer))
+}
+
+/// Returns whether a caller is still running, although this node knows only its successor.
+///
+/// That happens if a starting node meets the successor first.
+pub fn is_hidden_predecessor(view: &View, caller: &PeerId) -> bool {
+    view.member(&caller.node)
+        .is_some_and(|it| it.generation > caller.generation)
 }
 
 /// Returns the other members that are up.
@@ -308,6 +323,20 @@ mod tests {
         let mut sole = called(&[SeedReply::IdInUse]);
         sole.record(at(2), "s0", vec![("s0".into(), node(1))]);
         assert_eq!(starts_at(&mut sole, &met(&[])), Some(11));
+    }
+
+    #[test]
+    fn a_sole_seed_waits_for_a_predecessor_that_it_knows_only_by_its_calls() {
+        let view = changed(&met(&[STARTING]), 1, |it| it.generation = Generation(2));
+        let caller = |generation| PeerId {
+            node: id(2),
+            generation: Generation(generation),
+        };
+        assert!(is_hidden_predecessor(&view, &caller(1)));
+        assert!(!is_hidden_predecessor(&view, &caller(2)));
+        let mut sole = called(&[node(1)]);
+        sole.record_predecessor(at(30));
+        assert_eq!(starts_at(&mut sole, &view), Some(40));
     }
 
     #[test]

@@ -16,7 +16,7 @@ use ringpost_net::peer::FINAL_PACKETS_DELAY;
 use ringpost_net::wire::GossipCodec;
 use ringpost_proxy::rules::health::{Health, Refusals};
 use ringpost_proxy::rules::holds::Holds;
-use ringpost_proxy::rules::joining::{Joining, is_early_successor};
+use ringpost_proxy::rules::joining::{Joining, is_early_successor, is_hidden_predecessor};
 use ringpost_proxy::rules::mode::{AppState, POLICY};
 use ringpost_proxy::rules::target::{is_gone, is_stopping};
 
@@ -132,8 +132,9 @@ fn execute_outputs(world: &mut World, pid: Pid) {
         match output {
             Output::Send(to, packet) => {
                 if let Some(to) = world.process_at(&to) {
+                    let sender = world.nodes[pid].membership.identity().clone();
                     let deliver = move |world: &mut World| {
-                        if admits(world, to, pid) {
+                        if admits(world, to, &sender) {
                             input(world, to, Input::Packet(packet));
                         }
                     };
@@ -170,10 +171,13 @@ fn execute_outputs(world: &mut World, pid: Pid) {
 }
 
 /// Returns whether a process accepts gossip from another.
-fn admits(world: &World, to: Pid, from: Pid) -> bool {
-    let caller = world.nodes[from].membership.identity();
-    let view = world.nodes[to].membership.view();
-    !is_early_successor(&view, &PeerId::from(&**caller), &caller.peer)
+fn admits(world: &mut World, pid: Pid, sender: &Member) -> bool {
+    let (node, now) = local(world, pid);
+    let (view, id) = (node.membership.view(), PeerId::from(sender));
+    if is_hidden_predecessor(&view, &id) {
+        node.joining.record_predecessor(now);
+    }
+    !is_early_successor(&view, &id, &sender.peer)
 }
 
 fn exchange(world: &mut World, pid: Pid, target: Target, request: Exchange) {
@@ -201,16 +205,25 @@ fn exchange(world: &mut World, pid: Pid, target: Target, request: Exchange) {
         }
     };
     let handle = move |world: &mut World, callee| {
-        if !admits(world, callee, pid) {
-            return Err(SeedReply::IdInUse);
+        if !admits(world, callee, request.from.id()) {
+            return Err(PeerId::from(&**world.nodes[callee].membership.identity()));
         }
         let (node, now) = local(world, callee);
         let response = node.membership.handle_exchange(now, request);
         execute_outputs(world, callee);
         Ok(response)
     };
-    let finish = move |world: &mut World, response: Option<Result<Exchange, SeedReply>>| {
-        let response = response.unwrap_or(Err(SeedReply::Silent));
+    let finish = move |world: &mut World, response: Option<Result<Exchange, PeerId>>| {
+        let response = match response {
+            // The gate also checks who responds.
+            Some(Ok(response)) if admits(world, pid, response.from.id()) => Ok(response),
+            Some(Ok(_)) => Err(SeedReply::IdInUse),
+            Some(Err(peer)) => {
+                input(world, pid, Input::IdInUse(peer));
+                Err(SeedReply::IdInUse)
+            }
+            None => Err(SeedReply::Silent),
+        };
         if let Target::Seed(seed) = target {
             let (node, now) = local(world, pid);
             let from = response.as_ref().map(|it| PeerId::from(&**it.from.id()));
