@@ -526,7 +526,7 @@ impl<C: foca::Codec<Identity>> foca::Codec<Identity> for FilteringCodec<C> {
 pub enum Input {
     Packet(Bytes),
     ExchangeResponse(Exchange),
-    /// This process has rejected an exchange, because it knows a predecessor of this node. See
+    /// The given peer has rejected an exchange, because it knows a predecessor of this node. See
     /// [`Policy::waits_for_draining`].
     IdInUse(PeerId),
     /// Leave the ring but remain a member.
@@ -874,10 +874,10 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         self.after_event();
     }
 
-    /// Has a node that is not serving yet call the members that have just failed its probe.
+    /// Until this node serves, starts an exchange with each member that fails a probe.
     ///
-    /// They may be ignoring its packets in favor of another process with its ID. If so, they either
-    /// refute the suspicion in their response, or cause an [`Input::IdInUse`].
+    /// The member may be ignoring this node in favor of another process with its ID. If so, it
+    /// either refutes the suspicion in its response, or causes an [`Input::IdInUse`].
     fn query_new_suspects(&mut self) {
         for suspect in std::mem::take(&mut self.runtime.new_suspects) {
             if !self.identity().standing.is_serving {

@@ -582,7 +582,7 @@ impl GossipPool {
             locked(&self.peers).remove(address);
             return Err(Status::deadline_exceeded("the request timed out"));
         };
-        let response = response.inspect_err(|rejection| {
+        let response = response.map_err(|mut rejection| {
             // A rejection also names its sender. We trust that only if it matches the certificate.
             if let Some(sender) = super::metadata::caller(rejection.metadata())
                 && peer.connector.is_certified_as(&sender.node)
@@ -590,7 +590,10 @@ impl GossipPool {
                 // Record the cluster ID conflict on this side as well, or the cluster that a seed
                 // is offering to join.
                 let _ = self.gate.check_identity(&address, &sender, is_seed);
+            } else {
+                rejection.metadata_mut().clear();
             }
+            rejection
         });
         // We dialed an address, not a particular node, so only now can we check that the sender
         // matches the certificate and belongs to our cluster.

@@ -36,8 +36,9 @@ pub struct Search {
     entry: NodeId,
     handoff_delay: Duration,
     referrals: u8,
-    /// The node that was last releasing the key, and how many have been.
+    /// The node that was last seen releasing the key.
     releaser: Option<NodeId>,
+    /// How many releases the search has met, up to [`RELEASES_MAX`].
     releases: u32,
     backoff: Backoff,
 }

@@ -206,20 +206,21 @@ fn exchange(world: &mut World, pid: Pid, target: Target, request: Exchange) {
     };
     let handle = move |world: &mut World, callee| {
         if !admits(world, callee, request.from.id()) {
-            return Err(PeerId::from(&**world.nodes[callee].membership.identity()));
+            return Err(world.nodes[callee].membership.identity().clone());
         }
         let (node, now) = local(world, callee);
         let response = node.membership.handle_exchange(now, request);
         execute_outputs(world, callee);
         Ok(response)
     };
-    let finish = move |world: &mut World, response: Option<Result<Exchange, PeerId>>| {
+    let finish = move |world: &mut World, response: Option<Result<Exchange, Identity>>| {
         let response = match response {
-            // The gate also checks who responds.
+            // The gate also checks who responds, even with a rejection.
             Some(Ok(response)) if admits(world, pid, response.from.id()) => Ok(response),
             Some(Ok(_)) => Err(SeedReply::IdInUse),
             Some(Err(peer)) => {
-                input(world, pid, Input::IdInUse(peer));
+                admits(world, pid, &peer);
+                input(world, pid, Input::IdInUse(PeerId::from(&*peer)));
                 Err(SeedReply::IdInUse)
             }
             None => Err(SeedReply::Silent),
