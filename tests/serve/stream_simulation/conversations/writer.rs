@@ -382,8 +382,6 @@ impl World {
                     || is_cancel && message.may_be_deleted()
                     || is_cancel && message.user != user && room.may_be_hidden(user, message)
             }
-            // Eviction has canceled the message, and a later change has loaded it from the archive.
-            (Part::Revision(_) | Part::Cancel, Some("closed")) if message.is_evicted => true,
             (Part::Revision(_) | Part::Cancel, Some("closed")) => {
                 if is_cancel {
                     !message.is_growing() || message.may_time_out(self.now, loss)
