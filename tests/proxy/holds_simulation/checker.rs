@@ -143,12 +143,7 @@ pub fn on_gossip(world: &World, pid: Pid, view: &View) {
 /// Checks that an entry node gives up on a holder only if a fault has come between them.
 pub fn on_holder_lost(world: &mut World, request: Request, holder: Pid) {
     let [entry, to] = [request.entry, holder].map(|pid| world.nodes[pid].machine);
-    // The entry node may have meant to call a process that crashed, and never met this successor.
-    let own = world.nodes[holder].membership.identity();
-    let known = world.nodes[request.entry].holds.view().member(&own.id);
-    let has_crashed =
-        world.checker.is_faulty && known.is_some_and(|it| it.generation < own.generation);
-    if !has_crashed && !world.checker.separated.contains(&(entry, to)) {
+    if !world.checker.separated.contains(&(entry, to)) {
         let message = format!("is closed by n{entry}, although it could always reach n{to}");
         fail(world, request.room, &message);
     }
