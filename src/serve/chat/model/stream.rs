@@ -840,6 +840,10 @@ impl Stream {
             kind,
             ChangeKind::Append | ChangeKind::Finish | ChangeKind::Cancel
         );
+        // These changes never search the archive, so they must not find what others have loaded.
+        if needs_open && entry.is_loaded() {
+            return Err(Outcome::NotFound);
+        }
         if needs_open && !entry.is_open() {
             return Err(Outcome::Closed(entry.state_as_of(Offset::MAX)));
         }

@@ -79,6 +79,17 @@ fn a_page_has_a_reaction_to_a_loaded_message_before_it_is_compacted() {
 }
 
 #[test]
+fn appends_and_cancels_do_not_find_a_message_that_a_reaction_has_loaded() {
+    let (mut node, _) = with_archived(&[]);
+    node.change(React, "a", r#""+1""#);
+    assert_eq!(node.loaded(), 1);
+    for kind in [ChangeKind::Append, ChangeKind::Finish, ChangeKind::Cancel] {
+        let outcome = node.try_append(&room(), &change(kind, "late", r#""x""#));
+        assert_eq!(outcome, Outcome::NotFound, "{kind:?}");
+    }
+}
+
+#[test]
 fn only_deleting_a_loaded_message_changes_the_unread_count() {
     let (mut node, _) = with_archived(&["ann", "bob"]);
     node.change(Edit, "a", "2");
