@@ -48,6 +48,8 @@ pub enum Obstacle {
         "the node is waiting for the previous process with its --id, which is handing off its keys"
     )]
     Predecessor,
+    #[error("the node is waiting, because a process that is being replaced may still hold keys")]
+    HiddenPredecessor,
     #[error(
         "no peer has reached this node: check --advertise-peer, and any firewall in front of its \
          peer port"
@@ -202,9 +204,13 @@ impl Joining {
         }
         // A sole seed gives a running cluster time to call it, rather than its predecessor. It also
         // waits out a hidden predecessor, which cannot be asked for its keys.
-        (!addresses.is_empty() || now >= self.preceded_at + SILENCE)
-            .then_some(())
-            .ok_or(Obstacle::Searching)
+        if !addresses.is_empty() || now >= self.preceded_at + SILENCE {
+            Ok(())
+        } else if self.preceded_at.is_zero() {
+            Err(Obstacle::Searching)
+        } else {
+            Err(Obstacle::HiddenPredecessor)
+        }
     }
 }
 
@@ -336,6 +342,8 @@ mod tests {
         assert!(!is_hidden_predecessor(&view, &caller(2)));
         let mut sole = called(&[node(1)]);
         sole.record_predecessor(at(30));
+        let waiting = sole.decide(at(31), &view, None);
+        assert_eq!(waiting, Err(Obstacle::HiddenPredecessor));
         assert_eq!(starts_at(&mut sole, &view), Some(40));
     }
 
