@@ -128,8 +128,14 @@ fn offer(world: &mut World, id: u64) {
         }
         Some(process) if !is_gone(view, process) => {
             let address = Arc::clone(&view.member(&process.node).expect("a member").peer);
-            let handle =
-                move |world: &mut World, pid| accept(world, pid, request, referrer.as_ref());
+            let generation = process.generation;
+            let handle = move |world: &mut World, pid: Pid| {
+                // `raw::admit` closes a connection that was meant for another process.
+                if world.nodes[pid].holds.view().me().map(|me| me.generation) != Some(generation) {
+                    return Err(Refusal::NotNow(String::new()));
+                }
+                accept(world, pid, request, referrer.as_ref())
+            };
             world.call(
                 Traffic::Calls,
                 (request.entry, &address),

@@ -4,6 +4,10 @@ use std::net::TcpListener;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use prost::Message as _;
+use ringpost_net::wire::PROTOCOL_VERSION;
+use ringpost_net::wire::proto::Caller;
+use ringpost_proxy::rules::mode::MODE;
 use ringpost_testkit::wait::retry;
 use ringpost_testkit::{Node, Signal, TIMEOUT, holds_for, scaled, wait_until};
 
@@ -11,7 +15,7 @@ use crate::files::{secret, set_secrets};
 use crate::proxies::{
     Case, POLL_INTERVAL, Proxies, assert_took, holds, ring, status, status_cell, wait_for_status,
 };
-use crate::wire::EVENTS;
+use crate::wire::{EVENTS, Wire};
 
 /// Outlasts the 10 s after which a node may start a ring.
 const PATIENCE: Duration = Duration::from_secs(12);
@@ -207,4 +211,34 @@ fn a_node_that_has_left_is_called_again_only_if_it_is_a_seed(mut proxies: Proxie
     });
     holds_for(TIMEOUT, "nobody calls n3", || other.accept().is_err());
     wait_until(scaled(TIMEOUT), "n1 calls n2", || seed.accept().is_ok());
+}
+
+/// A peer that has not noticed a restart would close the connection as soon as it did.
+#[test]
+fn a_node_does_not_serve_a_call_that_was_meant_for_its_predecessor() {
+    let proxies = Proxies::reserve(1, &[]).started();
+    let node = proxies.node(0);
+    let view = node.get_admin("/v1/cluster").json();
+    let generation = view["members"][0]["generation"].as_u64().unwrap();
+    let caller = Caller {
+        cluster: "ringpost".to_owned(),
+        protocol_version: PROTOCOL_VERSION,
+        node: "caller".to_owned(),
+        generation: 1,
+        partitions: MODE.partitions.count().into(),
+        mode: MODE.name.to_owned(),
+        mode_version: MODE.protocol_version,
+        ..Caller::default()
+    };
+    let caller = caller.encode_to_vec();
+    let offer_to = |callee: u64| {
+        let mut peer = Wire::connect(node.peer);
+        let length = u16::try_from(caller.len()).unwrap().to_be_bytes();
+        let preface = b"RINGPOST RAW CONNECTION\n".as_slice();
+        let offer = b"OFFER /keys/1 HTTP/1.1\r\nHost: n1\r\n\r\n";
+        peer.send([preface, &callee.to_be_bytes(), &length, &caller, offer].concat());
+        peer.head().ok().map(|head| head.status())
+    };
+    assert_eq!(offer_to(generation - 1), None);
+    assert_eq!(offer_to(generation), Some(204));
 }
