@@ -6,8 +6,9 @@ import { after, before, describe, test } from "node:test";
 import { assistant } from "./support/assistant.js";
 import { backendOf } from "./support/backend.js";
 import { Cluster } from "./support/cluster.js";
-import { withoutCluster } from "./support/platform.js";
+import { WebSocket, withoutCluster } from "./support/platform.js";
 import { Proxy } from "./support/proxy.js";
+import { until } from "./support/wait.js";
 import { originOf } from "ringpost/ai";
 
 /** Asks a question, and waits until the page has merged the response from the room. */
@@ -66,6 +67,51 @@ describe("an open page", { skip: withoutCluster }, () => {
     await app.backend.eraseRoom(app.room);
     await app.backend.addMember(app.room, "alice");
     await page.shows("ready", "Welcome");
+  });
+
+  /** Opens a page that loses its frames after `link.hold()`, except the one that removes its user. */
+  async function openLagging(t) {
+    const app = await assistant(t, cluster);
+    const link = { hold: () => (link.held = []) };
+    class Lagging extends WebSocket {
+      emit(type, ...args) {
+        link.socket = this;
+        if (type !== "message" || !link.held) return super.emit(type, ...args);
+        link.held.push(args);
+      }
+    }
+    link.takeRemoval = async () => {
+      await app.backend.removeMember(app.room, "alice");
+      const isRemoval = ([data]) => String(data).includes('"type":"member"');
+      const removal = await until("the removal arrives", () => link.held.find(isRemoval));
+      link.held = undefined;
+      return () => link.socket.emit("message", ...removal);
+    };
+    return { app, link, page: await app.open({ WebSocket: Lagging }) };
+  }
+
+  test("removes a removed user's turns that have arrived only over HTTP", async (t) => {
+    const { link, page } = await openLagging(t);
+    await converse(page, "One", "a");
+    link.hold();
+    const call = (await page.ask("Two")).say("b");
+    await page.shows("streaming", "One", "a", "Two", "b");
+    (await link.takeRemoval())();
+    await page.shows("ready");
+    call.end();
+  });
+
+  test("removes a removed user's turns if the room list has learned of it first", async (t) => {
+    const { link, page } = await openLagging(t);
+    await converse(page, "One", "a");
+    await converse(page, "Two", "b");
+    await converse(page, "Three", "c");
+    link.hold();
+    const deliver = await link.takeRemoval();
+    link.socket.terminate();
+    await page.has("absent", () => page.conversation.status);
+    deliver();
+    await page.shows("ready");
   });
 
   test("removes an erased user's messages after a reconnect", async (t) => {

@@ -34,9 +34,10 @@ export function useRoomSync(chat, transport, { markRead = true } = {}) {
   const latest = useLatest(chat);
   const sync = useMemo(() => new Sync(transport), [transport]);
 
+  // Between the commit of another room and an effect's cleanup, `latest` is already that room's chat.
+  const isCurrent = () => latest.current.id === transport.room;
+
   useEffect(() => {
-    // Between the commit of another room and this effect's cleanup, `latest` is already that room's chat.
-    const isCurrent = () => latest.current.id === transport.room;
     return transport.attach({
       update: () => void (isCurrent() && sync.update(latest.current)),
       rewind: (turn) => void (isCurrent() && sync.rewind(latest.current, turn)),
@@ -50,7 +51,13 @@ export function useRoomSync(chat, transport, { markRead = true } = {}) {
     return () => sync.cancel();
   }, [sync, status, messages, chat.status]);
 
-  useEffect(() => sync.watchMembership(), [sync]);
+  useEffect(() => {
+    // The status `absent` is not enough, because a lost room has it too.
+    const client = transport.store.client();
+    return client?.on("member", ({ room, user, member }) => {
+      if (!member && room === transport.room && user === client.user && isCurrent()) sync.revoke(latest.current);
+    });
+  }, [sync]);
 
   useEffect(() => {
     // While the first message is being replaced, the chat has at most one.

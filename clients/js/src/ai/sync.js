@@ -18,6 +18,9 @@ import { headerOf, isVoid, keyOf, origins, toMessage } from "./turns.js";
 const areSame = (some, others) =>
   some.length === others.length && some.every((item, index) => item === others[index]);
 
+/** @param {Chat} chat */
+const isBusy = ({ status }) => status !== "ready" && status !== "error";
+
 /** @param {Turn} turn */
 const inputsOf = ({ id, segments }) => [id, ...segments.map(({ stored }) => stored)];
 
@@ -50,10 +53,10 @@ export class Sync {
    */
   #streamed;
   /**
-   * The messages that the page had when the user's membership ended.
-   * @type {WeakSet<Stored>}
+   * The IDs of the turns that the page had when the user's membership ended, until they are gone.
+   * @type {Set<string>}
    */
-  #revoked = new WeakSet();
+  #revoked = new Set();
   /**
    * IDs that belong to the app's messages, and that another member has used in the room.
    * @type {Set<string>}
@@ -77,19 +80,19 @@ export class Sync {
   }
 
   /**
-   * Removes the room's turns if the user is removed or the room is erased, until the returned
-   * function is called. The status `absent` is not enough, because a lost room has it too.
+   * Removes the room's turns. Call this when the user is removed or the room is erased.
+   * @param {Chat} chat
    */
-  watchMembership() {
-    const { store } = this.#transport;
-    const client = store.client();
-    return client?.on("member", ({ room, user, member }) => {
-      if (member || room !== store.name || user !== client.user) return;
-      for (const { segments } of this.#received()) this.#revoked.add(segments[0].stored);
-      this.#transport.endReading();
-      // An update in progress would merge the turns again.
-      this.cancel();
-    });
+  revoke(chat) {
+    const { previous, exchange } = this.#transport;
+    // The last merge may lack turns: the room can be `absent` already, or lag behind HTTP.
+    const fromRoom = [...this.#received(), ...chat.messages.filter((it) => origins.has(it))];
+    for (const { id } of fromRoom) this.#revoked.add(id);
+    for (const it of [previous, exchange]) {
+      if (it?.messageId) this.#revoked.add(it.promptId).add(it.messageId);
+    }
+    this.#transport.endReading();
+    this.update(chat);
   }
 
   /** Abandons the update in progress. */
@@ -117,8 +120,7 @@ export class Sync {
     const branch = new Map(path.map((turn, at) => [turn.id, { turn, message: converted[at] }]));
     this.#apply(chat, branch, tree.turns, this.#cutOff(chat, tree.path.at(-1)));
 
-    const isIdle = !reading && (chat.status === "ready" || chat.status === "error");
-    const open = isIdle && transport.openResponse();
+    const open = !reading && !isBusy(chat) && transport.openResponse();
     if (!open || keyOf(open.last) === transport.dismissed) return;
     const { exchange, previous } = transport;
     // If the route has failed, its HTTP error says more than the copy does.
@@ -208,6 +210,9 @@ export class Sync {
     const abandoned = follows ? [...known.keys()].filter((id) => !branch.has(id)) : [];
     const dropped = new Set([...abandoned, ...this.#deleted(known), ...this.#void(chat, known)]);
     for (const id of [...cutOff, exchange?.takeOutdatedId()]) if (id) dropped.add(id);
+    for (const id of this.#revoked) if (!known.has(id)) dropped.add(id);
+    // Until `useChat` has finished with a response, it can put that back.
+    if (!isBusy(chat)) this.#revoked.clear();
     for (const id of this.#usurped) dropped.delete(id);
     const update = { entries, dropped, follows, isFirst: !this.#merged };
 
@@ -320,7 +325,7 @@ export class Sync {
     // A response whose ID has changed also counts, but only once `useChat` has finished with it.
     const turns = this.#received().filter((turn) => turn !== this.#streamed || !this.#reading());
     return turns.flatMap(({ id, segments: [{ stored }] }) =>
-      !known.has(id) && (this.#revoked.has(stored) || isDeleted(stored, messages)) ? [id] : [],
+      !known.has(id) && isDeleted(stored, messages) ? [id] : [],
     );
   }
 
