@@ -76,8 +76,8 @@ describe("an open page", { skip: withoutCluster }, () => {
     class Lagging extends WebSocket {
       emit(type, ...args) {
         link.socket = this;
-        if (type !== "message" || !link.held) return super.emit(type, ...args);
-        link.held.push(args);
+        const queue = type === "message" && (link.held ?? link.delays?.(String(args[0])));
+        return queue ? queue.push(args) : super.emit(type, ...args);
       }
     }
     link.takeRemoval = async () => {
@@ -111,6 +111,23 @@ describe("an open page", { skip: withoutCluster }, () => {
     link.socket.terminate();
     await page.has("absent", () => page.conversation.status);
     deliver();
+    await page.shows("ready");
+  });
+
+  test("removes a removed user's turns if the room list is reloading", async (t) => {
+    const { link, page } = await openLagging(t);
+    await converse(page, "One", "a");
+    link.hold();
+    const deliver = await link.takeRemoval();
+    const replies = [];
+    link.delays = (frame) => frame.includes('"type":"rooms"') && replies;
+    link.socket.terminate();
+    await until("the list is reloading", () => replies.length > 0);
+    deliver();
+    // Let the page merge what the room still shows.
+    await new Promise(setImmediate);
+    link.delays = undefined;
+    for (const reply of replies) link.socket.emit("message", ...reply);
     await page.shows("ready");
   });
 

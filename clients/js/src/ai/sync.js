@@ -18,9 +18,6 @@ import { headerOf, isVoid, keyOf, origins, toMessage } from "./turns.js";
 const areSame = (some, others) =>
   some.length === others.length && some.every((item, index) => item === others[index]);
 
-/** @param {Chat} chat */
-const isBusy = ({ status }) => status !== "ready" && status !== "error";
-
 /** @param {Turn} turn */
 const inputsOf = ({ id, segments }) => [id, ...segments.map(({ stored }) => stored)];
 
@@ -53,7 +50,8 @@ export class Sync {
    */
   #streamed;
   /**
-   * The IDs of the turns that the page had when the user's membership ended, until they are gone.
+   * The IDs of the turns that the page had when the user's membership ended. Each stays on the page
+   * only as long as the room has it.
    * @type {Set<string>}
    */
   #revoked = new Set();
@@ -120,7 +118,10 @@ export class Sync {
     const branch = new Map(path.map((turn, at) => [turn.id, { turn, message: converted[at] }]));
     this.#apply(chat, branch, tree.turns, this.#cutOff(chat, tree.path.at(-1)));
 
-    const open = !reading && !isBusy(chat) && transport.openResponse();
+    const isIdle = !reading && (chat.status === "ready" || chat.status === "error");
+    // Until it is idle, `useChat` can put its response back.
+    if (isIdle) for (const id of this.#revoked) if (!tree.turns.has(id)) this.#revoked.delete(id);
+    const open = isIdle && transport.openResponse();
     if (!open || keyOf(open.last) === transport.dismissed) return;
     const { exchange, previous } = transport;
     // If the route has failed, its HTTP error says more than the copy does.
@@ -211,8 +212,6 @@ export class Sync {
     const dropped = new Set([...abandoned, ...this.#deleted(known), ...this.#void(chat, known)]);
     for (const id of [...cutOff, exchange?.takeOutdatedId()]) if (id) dropped.add(id);
     for (const id of this.#revoked) if (!known.has(id)) dropped.add(id);
-    // Until `useChat` has finished with a response, it can put that back.
-    if (!isBusy(chat)) this.#revoked.clear();
     for (const id of this.#usurped) dropped.delete(id);
     const update = { entries, dropped, follows, isFirst: !this.#merged };
 
