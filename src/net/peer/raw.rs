@@ -28,18 +28,24 @@ pub async fn connect(gate: &Arc<PeerGate>, peer: &Member) -> io::Result<PeerStre
     let mut stream = connector.connect(&peer.peer).await?;
     let caller = gate.caller().encode_to_vec();
     let length = u16::try_from(caller.len()).map_err(io::Error::other)?;
-    let callee = peer.generation.0.to_be_bytes();
-    let greeting = [PREFACE.as_slice(), &callee, &length.to_be_bytes(), &caller].concat();
+    let generation = peer.generation.0.to_be_bytes();
+    let greeting = [
+        PREFACE.as_slice(),
+        &generation,
+        &length.to_be_bytes(),
+        &caller,
+    ]
+    .concat();
     stream.write_all(&greeting).await?;
     Ok(stream)
 }
 
 /// Reads the rest of the greeting, and returns whether the connection may be served.
 pub(super) async fn admit(gate: &PeerGate, stream: &mut PeerStream) -> io::Result<bool> {
-    let callee = Generation(stream.read_u64().await?);
+    let generation = Generation(stream.read_u64().await?);
     let mut caller = vec![0; stream.read_u16().await?.into()];
     stream.read_exact(&mut caller).await?;
     let caller = Caller::decode(caller.as_slice()).ok();
     let is_admitted = gate.check(&stream.info, caller.as_ref(), None).is_ok();
-    Ok(is_admitted && callee == gate.host.generation())
+    Ok(is_admitted && generation == gate.host.generation())
 }

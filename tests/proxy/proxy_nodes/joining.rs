@@ -231,12 +231,12 @@ fn a_node_does_not_serve_a_call_that_was_meant_for_its_predecessor() {
         ..Caller::default()
     };
     let caller = caller.encode_to_vec();
-    let offer_to = |callee: u64| {
+    let offer_to = |addressee: u64| {
         let mut peer = Wire::connect(node.peer);
         let length = u16::try_from(caller.len()).unwrap().to_be_bytes();
         let preface = b"RINGPOST RAW CONNECTION\n".as_slice();
         let offer = b"OFFER /keys/1 HTTP/1.1\r\nHost: n1\r\n\r\n";
-        peer.send([preface, &callee.to_be_bytes(), &length, &caller, offer].concat());
+        peer.send([preface, &addressee.to_be_bytes(), &length, &caller, offer].concat());
         peer.head().ok().map(|head| head.status())
     };
     assert_eq!(offer_to(generation - 1), None);
