@@ -183,7 +183,9 @@ pub(crate) fn advanced(
 ) -> Option<Versioned> {
     let key = Key::Member(user.clone());
     let (before, version) = replica.rows().member_record(room, &key)?;
-    let read = through.min(tally::last_offset(replica, room));
+    // The last offset falls back if its message is removed, but a member must still be able to mark
+    // everything that it has skipped.
+    let read = through.min(tally::last_offset(replica, room).max(before.read));
     // After a restore, the tally may count messages beyond the last stored one. Nobody can read
     // those, so a member who has read the last stored message has read everything.
     let last = replica.streams().numbered(room).next_back();

@@ -713,3 +713,28 @@ proptest! {
         prop_assert_eq!(found, bodies.into_iter().rev().collect::<Vec<(usize, _)>>());
     }
 }
+
+#[test]
+fn a_new_member_becomes_a_reader_even_if_the_last_message_to_end_is_gone() {
+    let mut node = Node::new(&[]);
+    node.add_members([user("ann")]);
+    let meta = Meta {
+        state: Some(MessageState::Open),
+        ..Meta::default()
+    };
+    let open = Message::joined("ann", "a", meta, r#""a""#, 0, false);
+    let opened = node.append(&room(), open);
+    node.change(ChangeKind::Finish, "a", r#""""#);
+    node.add_members([user("bob")]);
+    let drop = Operation::Drop {
+        stream: room(),
+        through: opened.offset,
+    };
+    let ctx = node.world.context();
+    node.store.write_to(&ctx, &room(), |tx| tx.append(&drop));
+
+    let (replica, top) = (node.replica(&room()), node.end(&room()).offset);
+    let row = crate::features::read_positions::advanced(replica, &room(), &user("bob"), top);
+    let (member, _) = crate::model::record(row.as_ref(), None).expect("the read changes the row");
+    assert!(member.is_reader);
+}
