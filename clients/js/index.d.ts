@@ -428,8 +428,8 @@ export interface EventMap<Body = any> {
    */
   prefs: Prefs & { room: string };
   /**
-   * A member was added or removed, or their permissions or data changed. Not replayed after a
-   * reconnect.
+   * A member was added or removed, or their permissions, data or visible history changed. Not
+   * replayed after a reconnect.
    */
   member: { room: string; user: string; member: boolean; start?: Position };
   /** A member's read position advanced. Not replayed after a reconnect. */

@@ -43,7 +43,7 @@ pub enum Event {
     ///
     /// The same caveats apply as for [`Event::RoomData`].
     Prefs { room: String, prefs: Prefs },
-    /// A member was added to or removed from a room, or a member's data changed.
+    /// A member was added to or removed from a room, or a member's data or visible history changed.
     ///
     /// The client also receives this event when its own user's permissions change. In rooms with
     /// more than 100 members, only changes to the client's own user are reported.

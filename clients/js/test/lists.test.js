@@ -114,6 +114,13 @@ describe("the live lists", { skip: withoutCluster }, () => {
 
     await call(node, "PATCH", "/v1/rooms/team/members", { add: ["trainee"], history: true });
     await becomes(readers(await live("ben")), ["agent", "agent", ""]);
+    // Pages that were already open learn of it too.
+    for (const page of [ben, trainee]) await becomes(readers(page), ["agent", "agent", ""]);
+    trainee.chat.markRead();
+    await becomes(readers(ben), ["agent,trainee", "agent,trainee", "trainee"]);
+    await call(node, "PATCH", "/v1/rooms/team/members", { add: ["trainee"], history: false });
+    await becomes(readers(ben), ["agent", "agent", "trainee"]);
+    await becomes(readers(trainee), ["trainee"]);
   });
 
   it("show the same readers after an import, and keep new members out of them", async (test) => {

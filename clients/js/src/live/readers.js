@@ -174,6 +174,12 @@ export class ReadMarker extends View {
     if (this.error?.retry === false) this.start();
   }
 
+  /** Forgets an accepted position, because revealing a member's history resets it on the node. */
+  start() {
+    if (!this.isPending) this.clear();
+    super.start();
+  }
+
   /** Whether the node has yet to accept the latest position. */
   get isPending() {
     return this.#target !== this.#accepted;

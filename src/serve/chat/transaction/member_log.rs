@@ -51,7 +51,7 @@ pub enum MemberChangeKind {
     RemovedLater,
     /// A request or a restore moved the read position to this offset.
     Read(Offset),
-    /// The member's data changed.
+    /// The member's data changed, or its history was hidden or revealed. Member lists are stale.
     Data,
     /// The member's settings changed to these.
     Prefs(Prefs),
@@ -194,9 +194,8 @@ impl MemberLog {
             (None, Some(_)) => add(user, MemberChangeKind::Added),
             (Some(_), None) => add(user, removed),
             (Some(before), Some(after)) => {
-                if (before.permissions, before.visible_from())
-                    != (after.permissions, after.visible_from())
-                {
+                let has_history_changed = before.visible_from() != after.visible_from();
+                if before.permissions != after.permissions || has_history_changed {
                     add(user, MemberChangeKind::Permissions);
                 }
                 if after.read > before.read {
@@ -207,7 +206,7 @@ impl MemberLog {
                         .map(|(member, _)| member.details.clone())
                         .unwrap_or_default()
                 });
-                if before.data != after.data {
+                if before.data != after.data || has_history_changed {
                     add(user, MemberChangeKind::Data);
                 }
                 if before.prefs != after.prefs {

@@ -536,18 +536,21 @@ fn readded_member_receives_nothing_sent_while_removed() {
 }
 
 #[test]
-fn only_actual_permission_changes_notify_and_only_the_affected_user() {
+fn a_permission_change_notifies_the_affected_user_and_a_history_change_notifies_everyone() {
     let (mut chat, session) = Chat::with_member(Arc::default(), false);
     let other = chat.pair.users[1].clone();
     for (user, permissions, hides_history, events) in [
         (None, Permissions::ReadWrite, false, 0),
         (None, Permissions::Read, false, 1),
         (None, Permissions::Read, false, 0),
+        (None, Permissions::Read, true, 1),
         (None, Permissions::Read, true, 0),
         (None, Permissions::ReadWrite, true, 1),
-        // Add another user, then change that user's permissions.
+        // Add another user, then change that user's permissions and history.
         (Some(&other), Permissions::Read, false, 1),
         (Some(&other), Permissions::ReadWrite, false, 0),
+        (Some(&other), Permissions::ReadWrite, true, 1),
+        (Some(&other), Permissions::ReadWrite, false, 1),
     ] {
         chat.update_members(&MemberUpdate {
             add: vec![user.unwrap_or(&chat.user).clone()],
