@@ -73,6 +73,26 @@ describe("the member list", () => {
   });
 });
 
+describe("a read position", () => {
+  const revealed = { type: "member", room: "a", user: "alice", member: true };
+  for (const frame of [revealed, { type: "error", code: "unknown", retry: true }]) {
+    it(`is sent again if it may have been reset (${frame.type}), even before the members have reloaded`, () => {
+      const { chat, respond, receive, take } = scripted([message(1)]);
+      respond("members", { members: [{ user: "alice", read: at(0) }], count: 1 });
+      chat.markRead();
+      respond("read", {}, 1_000);
+      receive({ type: "read", room: "a", reads: [{ user: "alice", ...at(1) }] });
+      chat.markRead();
+      assert.deepEqual(take("read", 1_000), []);
+
+      receive(frame);
+      respond("history", page(1, [message(1)]), 1_000);
+      chat.markRead();
+      assert.deepEqual(take("read", 1_000).map(({ offset }) => offset), [1]);
+    });
+  }
+});
+
 describe("an unsent message", () => {
   it("is shown immediately and stays visible until the stored message replaces it", () => {
     const { chat, respond, receive, shown, saved } = scripted([message(1)]);

@@ -219,11 +219,12 @@ export class Chat {
   }
 
   /**
-   * Returns whether the user has marked the others' messages up to a position as read. The room
-   * list cannot tell, because a new member has nothing unread without having read anything.
+   * Returns whether the user is known to have marked the others' messages up to a position as read.
+   * The room list cannot tell, because a new member has nothing unread, yet has read nothing.
    * @param {import("../../index.d.ts").Position} position
    */
   #isReader({ offset }) {
+    if (!this.readers.isLive) return false;
     const me = this.#shared.host.user();
     const read = this.readers.members.find(({ user }) => user === me)?.read.offset ?? 0;
     return this.timeline

@@ -180,6 +180,11 @@ export class ReadMarker extends View {
     super.start();
   }
 
+  /** @param {Frame} frame */
+  apply(frame) {
+    if (isLoss(frame)) this.start();
+  }
+
   /** Whether the node has yet to accept the latest position. */
   get isPending() {
     return this.#target !== this.#accepted;
