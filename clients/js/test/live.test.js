@@ -91,6 +91,20 @@ describe("a read position", () => {
       assert.deepEqual(take("read", 1_000).map(({ offset }) => offset), [1]);
     });
   }
+
+  it("that the node has lost neither fails the chat nor holds back the next one", () => {
+    const { chat, respond, receive, take } = scripted([message(1)]);
+    receive({ type: "error", code: "unknown", retry: true });
+    chat.markRead();
+    const [lost] = take("read", 1_000);
+
+    const restored = { epoch: "f", offset: 1 };
+    respond("history", { ...page(1, [message(1, restored)]), top: restored }, 1_000);
+    chat.markRead();
+    lost.done(errorFromWire({ code: "bad_request" }));
+    assert.equal(chat.snapshot().error, undefined);
+    assert.deepEqual(take("read", 1_000).map(({ epoch }) => epoch), ["f"]);
+  });
 });
 
 describe("an unsent message", () => {

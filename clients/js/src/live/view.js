@@ -11,8 +11,8 @@ import { createBackoff } from "../backoff.js";
 /** @typedef {{type: string, [field: string]: any}} Frame */
 /**
  * A sequence of requests, written as a generator that yields each request and is resumed with its
- * reply. If an `around` request is permanently rejected, the job is resumed with `undefined`
- * instead of failing the view, because the error may concern only that message.
+ * reply. If a rejection may concern only the position that a request names, the job is resumed with
+ * `undefined` instead of failing the view.
  * @typedef {Generator<Frame, void, any>} Job
  */
 /**
@@ -49,6 +49,15 @@ const LOG_MAX = 10_000;
  * without an event when a backend removes messages.
  */
 export const VERIFY_MS = 60_000;
+
+/**
+ * Returns whether a rejection may only mean that the request's position does not exist, as happens
+ * after a data loss.
+ * @param {Frame} request
+ * @param {RingpostError} error
+ */
+const isAboutOnePosition = ({ type, around }, { code, retry }) =>
+  type === "read" ? code === "bad_request" : around && !retry;
 
 export class View {
   /**
@@ -200,7 +209,7 @@ export class View {
     if (!done) {
       return this.host.request(value, (error, reply) => {
         if (running !== this.#running) return;
-        if (error && (error.retry || !value.around)) this.#fail(error);
+        if (error && !isAboutOnePosition(value, error)) this.#fail(error);
         else this.#step(error ? undefined : reply);
       });
     }
