@@ -8,8 +8,8 @@ show() {
     "$@"
 }
 
-if [[ $(node -p 'parseInt(process.versions.node)') -lt 22 ]]; then
-    echo "the tests require Node 22 or later (for the AI SDK), found $(node --version). .ci/run provides a suitable version" >&2
+if [[ $(node -p 'parseInt(process.versions.node)') -lt 26 ]]; then
+    echo "the tests require Node 26 or later, found $(node --version). .ci/run provides a suitable version" >&2
     exit 1
 fi
 if ! npm ls --prefix "$tools" >/dev/null 2>&1; then
