@@ -241,7 +241,7 @@ fn no_documented_release_build_has_test_features() {
     grep.args(["grep", "-E", pattern, "--", ":!tests/structure.rs"]);
     let output = grep.current_dir(env!("CARGO_MANIFEST_DIR")).output();
     // Outside a checkout, there is nothing to search.
-    let text = output.map(|output| output.stdout).unwrap_or_default();
+    let text = output.map_or_default(|output| output.stdout);
     let text = String::from_utf8_lossy(&text);
     let is_restricted =
         |line: &&str| line.contains("--package") || line.contains("--manifest-path");

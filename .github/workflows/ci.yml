@@ -33,7 +33,7 @@ jobs:
     timeout-minutes: 300
     # .ci/run installs Debian packages as root. Rust is pinned, because each release adds new lints.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # The tests create network and mount namespaces, and kill processes that an init must reap.
       # Chromium and PostgreSQL need more shared memory than Docker's default of 64 MB.
       options: --privileged --init --shm-size 2g
@@ -49,10 +49,10 @@ jobs:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
-      # The oldest Node version that the AI SDK supports, which is newer than Debian's.
+      # Debian's Node is too old.
       - uses: actions/setup-node@v6
         with:
-          node-version: 22
+          node-version: 26
           package-manager-cache: false
       - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
         if: env.RUNS_ALL == 'true'
@@ -100,7 +100,7 @@ jobs:
     timeout-minutes: 120
     # Keep the container and the setup steps the same as in `linux`, which explains them.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init --shm-size 2g
       volumes:
         - /usr/local/lib/android:/unused/android
@@ -113,7 +113,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-node@v6
         with:
-          node-version: 22
+          node-version: 26
           package-manager-cache: false
       - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
         with:

@@ -189,7 +189,7 @@ impl Senders {
         self.offering = Some(self.runtime.spawn(async move {
             let mut ticks = time::interval(TICK);
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-            for number in 0_usize.. {
+            for number in 0..=usize::MAX {
                 let due = start + Duration::from_secs_f64(number as f64 / rate);
                 while Instant::now() < due {
                     ticks.tick().await;

@@ -47,7 +47,7 @@ def ensure_packages():
 
 def build_ringpost() -> Path:
     print("Building Ringpost. The first build takes a few minutes.")
-    hint = "You need Rust 1.88 or later, or a prebuilt binary: --ringpost FILE"
+    hint = "You need Rust 1.100 or later, or a prebuilt binary: --ringpost FILE"
     output = run("cargo", "build", "--locked", "--message-format=json-render-diagnostics", hint=hint)
     return next(Path(built["executable"]) for built in map(json.loads, output.splitlines()) if built.get("executable"))
 

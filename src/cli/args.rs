@@ -39,7 +39,7 @@ pub struct ProcessArgs {
 /// Strips Markdown backticks from a setting's help, which is also its API documentation.
 pub fn without_backticks(arg: Arg) -> Arg {
     let plain = |text: &StyledStr| text.to_string().replace('`', "");
-    let help = arg.get_help().map(plain).unwrap_or_default();
+    let help = arg.get_help().map_or_default(plain);
     let long_help = arg.get_long_help().map_or_else(|| help.clone(), plain);
     arg.help(help).long_help(long_help)
 }

@@ -78,7 +78,7 @@ struct Rebalance(Option<Duration>);
 
 fn up_to_a_day(text: &str) -> Option<Duration> {
     let time = parse_duration(text).ok();
-    time.filter(|time| *time <= Duration::from_secs(24 * 60 * 60))
+    time.filter(|time| *time <= Duration::from_hours(24))
 }
 
 fn handoff_delay(text: &str) -> Result<Duration, &'static str> {

@@ -6,3 +6,6 @@
 //! the features, and share one build. `tests/structure.rs` checks that.
 //!
 //! `cargo install` and `cargo build --package ringpost` leave this crate out.
+
+// Otherwise Cargo reports this dependency as unused.
+use ringpost_engine as _;

@@ -345,7 +345,7 @@ impl Variant {
     /// Calls the HTTP API until the result is not a temporary failure.
     fn call(&self, method: &str, target: &str, body: &Value) -> Value {
         let body = Some(body).filter(|body| !body.is_null());
-        let body = body.map(Value::to_string).unwrap_or_default();
+        let body = body.map_or_default(Value::to_string);
         let (path, headers) = (
             format!("/v1/{target}"),
             [("Content-Type", "application/json")],
@@ -396,7 +396,7 @@ impl Variant {
             }),
             Action::Read(room, user, name) => {
                 let around = |(from, id): &Name| format!("&around_from={from}&around_id={id}");
-                let around = name.as_ref().map(around).unwrap_or_default();
+                let around = name.as_ref().map_or_default(around);
                 let page = self.get(&format!("rooms/{room}/messages?limit=1{around}"));
                 if page["error"].is_null() {
                     let at = if name.is_some() {

@@ -29,7 +29,7 @@ function findBinary(): string {
     const output = execFileSync("cargo", flags, { stdio: ["ignore", "pipe", "inherit"], maxBuffer: Infinity });
     return String(output).trim().split("\n").map((line) => JSON.parse(line).executable).find(Boolean);
   } catch {
-    throw new Error("The build failed. Install Rust 1.88 or later, or set RINGPOST_BIN to a prebuilt binary.");
+    throw new Error("The build failed. Install Rust 1.100 or later, or set RINGPOST_BIN to a prebuilt binary.");
   }
 }
 

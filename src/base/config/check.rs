@@ -23,7 +23,7 @@ use crate::util::networks::permits;
 /// The shortest timeout that can be configured.
 pub const ONE_MS: Duration = Duration::from_millis(1);
 /// The longest timeout that can be configured.
-pub const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+pub const DAY: Duration = Duration::from_hours(24);
 
 /// The outcome of a check: the first setting that it rejects, if any.
 pub type CheckResult = Result<(), ConfigError>;

@@ -16,7 +16,7 @@ use crate::send_error::Failure;
 
 /// How long a hole is remembered after the last result for one of its appends. This exceeds the
 /// maximum timeout of an open message.
-const HOLE_LIFETIME: Duration = Duration::from_secs(3600 + 120);
+const HOLE_LIFETIME: Duration = Duration::from_mins(60 + 2);
 /// The maximum number of messages with holes. Failures for further messages are not recorded.
 const HOLES_MAX: usize = 1024;
 /// The maximum number of failed appends recorded per message. Further appends are not recorded, but

@@ -107,7 +107,7 @@ const REJOIN_DELAY_MAX: Duration = Duration::from_secs(2);
 /// An upper bound on the size of a `join` request, excluding its rooms.
 const JOIN_OVERHEAD_BYTES: usize = 128;
 /// Caps all delays, so that adding one to an `Instant` cannot overflow.
-const WAIT_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
+const WAIT_MAX: Duration = Duration::from_hours(365 * 24);
 
 fn deadline_after(now: Instant, wait: Duration) -> Instant {
     now + wait.min(WAIT_MAX)

@@ -564,9 +564,8 @@ fn gossip_rounds_stop_while_there_is_no_news_and_resume_immediately() {
 }
 
 /// Schedules `timer` to fire after the given delay.
-fn schedule_timer(runtime: &mut FocaRuntime, after: Duration, timer: Timer<Identity>) {
-    let mut runtime = runtime;
-    Runtime::submit_after(&mut runtime, timer, after);
+fn schedule_timer(mut runtime: &mut FocaRuntime, after: Duration, timer: Timer<Identity>) {
+    runtime.submit_after(timer, after);
 }
 
 /// Sets the clock to `now` and drains the timers that are due.

@@ -6,7 +6,7 @@
 use std::path::Path;
 
 use ringpost_base::config::{ConfigError, NodeConfig, read_file};
-use ringpost_base::tls::certificates;
+use ringpost_base::tls::{certificates, crypto_provider};
 use rustls::pki_types::{CertificateDer, TrustAnchor, UnixTime};
 use webpki::{EndEntityCert, Error, KeyUsage};
 
@@ -21,7 +21,7 @@ pub fn check_certificates(config: &NodeConfig) -> Result<(), ConfigError> {
     ] {
         let Some(path) = path else { continue };
         let chain = read(path);
-        let roots = ca.map(|ca| read(ca)).unwrap_or_default();
+        let roots = ca.map_or_default(|ca| read(ca));
         let roots = roots.iter().map(webpki::anchor_from_trusted_cert);
         let roots: Vec<_> = roots.flatten().collect();
         let reason = match verify(&chain, &roots) {
@@ -52,7 +52,7 @@ fn verify(chain: &[CertificateDer<'_>], roots: &[TrustAnchor<'_>]) -> Result<(),
         return Ok(());
     };
     let leaf = EndEntityCert::try_from(leaf)?;
-    let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms;
+    let algorithms = crypto_provider().signature_verification_algorithms;
     for usage in [KeyUsage::server_auth(), KeyUsage::client_auth()] {
         leaf.verify_for_usage(
             algorithms.all,

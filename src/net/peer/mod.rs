@@ -201,7 +201,7 @@ impl PeerGate {
             ))
         };
         let rejected = if !names.map_or(self.tls.is_none(), |names| names.contains(&caller.node)) {
-            let names = names.map(ToString::to_string).unwrap_or_default();
+            let names = names.map_or_default(ToString::to_string);
             let reason = format!("it claims to be node {node}, but its certificate is for {names}");
             Status::permission_denied(reason)
         } else if caller.cluster != self.cluster {

@@ -72,7 +72,7 @@ pub fn stream_key(full_name: &str) -> Result<StreamKey, InvalidRow> {
 /// Returns the lower bounds for the full names, user IDs and room names of the streams after
 /// `after`. Inboxes sort before rooms, so there is no bound for users if `after` is a room.
 pub fn names_after(after: Option<&StreamKey>) -> (String, Option<&str>, &str) {
-    let full_name = after.map(StreamKey::full_name).unwrap_or_default();
+    let full_name = after.map_or_default(StreamKey::full_name);
     match after {
         None => (full_name, Some(""), ""),
         Some(StreamKey::Inbox(user)) => (full_name, Some(user.as_str()), ""),

@@ -35,7 +35,7 @@ impl Greeting {
             result: ConnectResult {
                 version: VERSION.to_owned(),
                 pong: true,
-                data: login_data.map(data).unwrap_or_default(),
+                data: login_data.map_or_default(data),
                 session: session_name,
                 ..ConnectResult::default()
             },
@@ -77,7 +77,7 @@ impl Greeting {
             let inbox = channel_name(&StreamKey::from(&welcome.user));
             result
                 .subs
-                .insert(inbox, inbox_start.map(subscribed).unwrap_or_default());
+                .insert(inbox, inbox_start.map_or_default(subscribed));
         }
     }
 

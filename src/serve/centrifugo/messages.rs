@@ -275,7 +275,7 @@ pub(super) fn subscribed_by_server(
         epoch: start.0.epoch.to_string(),
         offset: start.0.offset,
         positioned: terms.is_positioned,
-        data: terms.data.as_deref().map(data).unwrap_or_default(),
+        data: terms.data.as_deref().map_or_default(data),
     };
     push_with(terms.room.to_string(), |push| {
         push.subscribe = Some(subscribe);

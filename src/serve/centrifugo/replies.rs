@@ -56,7 +56,7 @@ pub(super) fn translate(id: u32, method: &Method, reply: &Reply) -> proto::Reply
             Err(rejection) => rejected(id, rejection.code, &rejection.message),
             Ok(start) => {
                 let result = proto::SubscribeResult {
-                    data: token_data.as_deref().map(data).unwrap_or_default(),
+                    data: token_data.as_deref().map_or_default(data),
                     ..subscribed(*start)
                 };
                 reply_with(id, |reply| reply.subscribe = Some(Box::new(result)))

@@ -630,7 +630,7 @@ impl Subscriptions {
                 };
                 let (sent, mut result) = begin_at(room, start, missed, now_ms);
                 (result.expires, result.ttl) = time_to_live(*expires_at, now_ms);
-                result.data = token_data.as_deref().map(data).unwrap_or_default();
+                result.data = token_data.as_deref().map_or_default(data);
                 out.send(reply_with(id, |reply| {
                     reply.subscribe = Some(Box::new(result));
                 }));

@@ -889,7 +889,7 @@ fn error_codes_do_not_depend_on_the_message_text() {
     let expired = "the token has expired";
     let rejection = Rejection::new(ErrorCode::NotAllowed, expired);
     let receipt = |code: ErrorCode| Reply::Receipts {
-        ids: smallvec::smallvec!["6".into()],
+        ids: ["6".into()].into(),
         receipt: Receipt::from(code),
     };
     for (reply, number, temporary) in [

@@ -99,8 +99,7 @@ impl RaftState {
 
     fn leadership(&self) -> Leadership {
         self.instance()
-            .map(|instance| instance.leadership())
-            .unwrap_or_default()
+            .map_or_default(|instance| instance.leadership())
     }
 }
 
@@ -287,7 +286,7 @@ impl Driver {
         let env = Environment {
             now,
             unix_ms: context.router.unix_ms(),
-            process: view.me().map(|me| me.generation).unwrap_or_default(),
+            process: view.me().map_or_default(|me| me.generation),
             tokens: &self.local_identity.directory.tokens,
             cluster,
             live: &live,

@@ -126,7 +126,7 @@ impl MapHandle {
             .as_ref()
             .map(|path| MapFiles::new(path, config));
         // Recover the Raft log and the directory's identity from disk.
-        let found = files.as_ref().map(MapFiles::read_log).unwrap_or_default();
+        let found = files.as_ref().map_or_default(MapFiles::read_log);
         let mut found = RecoveredLog::from_file(found);
         // The log's file name normally records this as well, but not if the disk was read-only.
         if found.condition == Condition::Intact

@@ -12,7 +12,7 @@ use ringpost_net::runtime::clock::Clock;
 
 /// An age that no message reaches. Longer retention periods are equivalent to it. It must be less
 /// than the time since the Unix epoch, because the journal records when a node's clock read zero.
-pub(crate) const MESSAGE_AGE_MAX: Duration = Duration::from_secs(50 * 365 * 24 * 3600);
+pub(crate) const MESSAGE_AGE_MAX: Duration = Duration::from_hours(50 * 365 * 24);
 
 thread_local! {
     /// Total CPU time of this thread's completed measurements. An enclosing measurement subtracts

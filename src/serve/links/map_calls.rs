@@ -126,7 +126,7 @@ impl MapCalls {
         let mut slots = locked(&self.slots);
         let existing = slots.remove(&member.id);
         let existing = existing.filter(|slot| slot.destination == destination);
-        let connection = existing.map(|slot| slot.connection).unwrap_or_default();
+        let connection = existing.map_or_default(|slot| slot.connection);
         let slot = ConnectionSlot {
             destination,
             connection: Arc::clone(&connection),

@@ -21,12 +21,12 @@ pub const LEASE: Duration = Duration::from_secs(10);
 pub const LEASES_OVER: Duration = Duration::from_secs(15);
 
 /// The default `--max-absence` for a diskless node, which has no data to bring back after a crash.
-const ABSENCE_WITHOUT_DISK: Duration = Duration::from_secs(5 * 60);
+const ABSENCE_WITHOUT_DISK: Duration = Duration::from_mins(5);
 /// An absence is checkpointed to the map in this many steps, and at least every
 /// [`ABSENCE_STEP_MAX`]. A new coordinator resumes from the last checkpoint, so a change of
 /// coordinator delays a removal by at most one step.
 const ABSENCE_STEPS: u32 = 10;
-const ABSENCE_STEP_MAX: Duration = Duration::from_secs(6 * 3600);
+const ABSENCE_STEP_MAX: Duration = Duration::from_hours(6);
 
 /// How long a new coordinator waits for live nodes to join before assigning their partitions to
 /// other nodes. Each join restarts the wait, up to a total of [`JOIN_WAIT_MAX`].

@@ -87,7 +87,6 @@ impl<S: StateMachine> LocalReplicas<S> {
     ///
     /// This is normally the current replica. It is the better of the two after a loss, or if the
     /// current replica has a gap, which means that a rebuild chose the former replica.
-    #[expect(clippy::unnecessary_box_returns, reason = "the replica stays boxed")]
     pub(super) fn take_for_owner(&mut self, now: Millis, is_loss: bool) -> Box<Replica<S>> {
         let replica = self.current.take();
         let former = self.former.take();

@@ -141,7 +141,6 @@ impl<S: StateMachine, T> Owner<S, T> {
     }
 
     /// Ends the epoch and returns the replica. Uncommitted requests get an unknown outcome.
-    #[expect(clippy::unnecessary_box_returns, reason = "the replica stays boxed")]
     pub(super) fn stop(mut self, step: &mut Step<'_, S, T>) -> Box<Replica<S>> {
         self.abandon_waiters(step);
         self.replica

@@ -130,7 +130,7 @@ impl Lock {
     #[cfg(unix)]
     pub fn acquire(directory: &Path) -> io::Result<Self> {
         let file = File::open(directory)?;
-        rustix::fs::flock(&file, rustix::fs::FlockOperation::NonBlockingLockExclusive)?;
+        file.try_lock()?;
         Ok(Self(file))
     }
 

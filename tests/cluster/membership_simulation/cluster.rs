@@ -33,7 +33,7 @@ const STEP: Duration = Duration::from_millis(50);
 /// nodes up.
 const BATCH_TIME: Duration = Duration::from_millis(250);
 /// The wall clock time at the start of the simulation. Its magnitude affects the size of records.
-const BOOT_UNIX: Duration = Duration::from_secs(1_800_000_000);
+const BOOT_UNIX: Duration = Duration::from_hours(500_000);
 
 /// The number and encoded size of the records that the map has applied.
 #[derive(Clone, Copy, Default)]

@@ -110,8 +110,7 @@ fn the_client_admin_and_peer_ports_use_tls() {
     }
     let mut roots = RootCertStore::empty();
     roots.add(issued.cert.der().clone()).unwrap();
-    let config =
-        ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into());
+    let config = ClientConfig::builder_with_provider(ringpost_base::tls::crypto_provider());
     let config = config.with_safe_default_protocol_versions().unwrap();
     let config = Arc::new(config.with_root_certificates(roots).with_no_client_auth());
     let connect = |address: SocketAddr| {

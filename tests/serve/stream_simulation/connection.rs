@@ -286,7 +286,7 @@ impl World {
 
     fn read_socket(&mut self, id: usize) -> Vec<Received> {
         let socket = self.connections[id].socket.as_mut();
-        let received = socket.map(Socket::read).unwrap_or_default();
+        let received = socket.map_or_default(Socket::read);
         for received in &received {
             if let Received::Text(text) = received {
                 self.ledger.record_failure(text);

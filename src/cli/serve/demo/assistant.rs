@@ -22,7 +22,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// process exits.
 pub async fn run(api: Api) {
     let latest = format!("/v1/rooms/{ASSISTED_ROOM}/messages?limit=1");
-    for turn in 0_u64.. {
+    for turn in 0..=u64::MAX {
         let outcome = match api.get(&latest).await {
             Ok(page) if is_question(&page["messages"][0]) => respond(&api, turn).await,
             other => other.map(drop),
@@ -32,7 +32,7 @@ pub async fn run(api: Api) {
             // The message was closed because someone pressed the stop button.
             Err(rejection) if rejection.status == StatusCode::CONFLICT => {}
             Err(rejection) => {
-                tracing::warn!(refusal = %rejection, "the assistant failed to respond");
+                tracing::warn!(%rejection, "the assistant failed to respond");
             }
         }
         sleep(POLL_INTERVAL).await;

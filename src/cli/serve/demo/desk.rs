@@ -103,7 +103,7 @@ pub async fn run(api: Api) {
         // A step fails if all nodes were killed before the previous one had been archived.
         while let Err(rejection) = conversation.create(&api).await {
             let room = conversation.room;
-            tracing::warn!(room, refusal = %rejection, "failed to create a conversation");
+            tracing::warn!(room, %rejection, "failed to create a conversation");
             sleep(RETRY_DELAY).await;
         }
     }

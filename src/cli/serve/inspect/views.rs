@@ -273,10 +273,7 @@ fn cell(value: &Value) -> String {
 }
 
 fn list(value: &Value) -> std::slice::Iter<'_, Value> {
-    value
-        .as_array()
-        .map(|items| items.iter())
-        .unwrap_or_default()
+    value.as_array().map_or_default(|items| items.iter())
 }
 
 fn fields(value: &Value) -> impl Iterator<Item = (&String, &Value)> {

@@ -170,9 +170,9 @@ fn a_client_without_a_certificate_is_rejected() {
     let mut anonymous = credentials_from_secrets("n2", &[OLD_SECRET]);
     let verifier = NodeVerifier {
         roots: Arc::clone(&anonymous.roots),
-        algorithms: ring::default_provider().signature_verification_algorithms,
+        algorithms: crypto_provider().signature_verification_algorithms,
     };
-    let client = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+    let client = ClientConfig::builder_with_provider(crypto_provider())
         .with_protocol_versions(&[&version::TLS13])
         .unwrap()
         .dangerous()

@@ -193,7 +193,7 @@ impl<'a> Call<'a> {
             Receipt::Failed { code, message, .. } if code != ErrorCode::Offline => {
                 Err(Rejection::new(code, message).into())
             }
-            _ => Ok(sent.position.map(Published::from).unwrap_or_default()),
+            _ => Ok(sent.position.map_or_default(Published::from)),
         }
     }
 

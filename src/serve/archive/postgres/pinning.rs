@@ -7,10 +7,9 @@
 
 use std::sync::Arc;
 
-use ringpost_base::tls::certificates;
+use ringpost_base::tls::{certificates, crypto_provider};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{WebPkiServerVerifier, verify_server_name};
-use rustls::crypto::ring;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
@@ -33,7 +32,7 @@ impl PinningVerifier {
         let pinned = certificates(pem)?;
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(pinned.iter().cloned());
-        let provider = ring::default_provider().into();
+        let provider = crypto_provider();
         let chain_verifier =
             WebPkiServerVerifier::builder_with_provider(roots.into(), provider).build();
         Ok(Self {

@@ -240,12 +240,7 @@ pub fn remove_messages(
         let existing = replica.rows().get(stream, &key);
         if tx.is_retry() {
             // If the tombstone is from a later removal, that one covers everything anyway.
-            return Ok((
-                0,
-                existing
-                    .map(|tombstone| tombstone.version)
-                    .unwrap_or_default(),
-            ));
+            return Ok((0, existing.map_or_default(|tombstone| tombstone.version)));
         }
         let is_covered = |entry: &&Entry| match scope {
             TombstoneScope::Committed { .. } => entry.offset <= tx.committed(),

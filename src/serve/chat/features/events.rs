@@ -44,8 +44,7 @@ pub(super) fn report(tx: &Transaction<'_>, operation: &Operation) -> Option<Oper
     let main = event_of(tx.replica(), operation, filter).map(event);
     let consumers = main
         .as_deref()
-        .map(|event| filter.consumers(event))
-        .unwrap_or_default();
+        .map_or_default(|event| filter.consumers(event));
     let reported = match main.filter(|_| !consumers.is_empty()) {
         Some(main) => Reported {
             for_archive,

@@ -358,7 +358,7 @@ pub fn latest(
     });
     messages.reverse();
     let tally = view.replica.rows().tally(key);
-    let dropped = tally.map(|tally| tally.newest_dropped).unwrap_or_default();
+    let dropped = tally.map_or_default(|tally| tally.newest_dropped);
     let has_dropped = dropped > Version::default() && dropped >= viewer.visible_from;
     Ok(StreamHistory {
         position: next.map_or(Position::START, |entry| served.position(entry.offset)),

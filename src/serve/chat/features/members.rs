@@ -202,8 +202,7 @@ impl Command for ListMembers {
         {
             let data = room
                 .record(user)
-                .map(|(record, _)| record.details.data.clone())
-                .unwrap_or_default();
+                .map_or_default(|(record, _)| record.details.data.clone());
             bytes += data.size();
             members.push(Member {
                 user: user.clone(),

@@ -319,7 +319,7 @@ pub fn recount_operation(replica: &Replica, operation: &Operation) -> Option<Ope
         let before = &tally.trail[..tally
             .trail
             .partition_point(|point| point.number < entry.number)];
-        let dropped = before.last().map(|point| point.newest).unwrap_or_default();
+        let dropped = before.last().map_or_default(|point| point.newest);
         newest = newest.max(entry.version).max(dropped);
         if is_removed(entry) {
             recount.dropped.push(Milestone {

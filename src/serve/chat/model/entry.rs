@@ -245,9 +245,7 @@ impl Entry {
 
     /// Returns the size and shape of an open body after all changes.
     pub(super) fn growth(&self) -> Growth {
-        self.revision()
-            .map(|revision| revision.growth)
-            .unwrap_or_default()
+        self.revision().map_or_default(|revision| revision.growth)
     }
 
     /// Returns the body's size after all changes, in bytes.
@@ -557,7 +555,7 @@ impl Entry {
         let log = self
             .reaction_log()
             .filter(|_| !self.is_deleted_as_of(through));
-        log.map(|log| log.as_of(through)).unwrap_or_default()
+        log.map_or_default(|log| log.as_of(through))
     }
 
     /// Initializes a new entry with already compacted reactions. `offset` and `version` identify

@@ -71,7 +71,7 @@ fn replace(
         let record = event.record().filter(|_| event.is_removal())?;
         Some((record.charged_message().author, Usage::pinned(event.size())))
     };
-    let [old, new] = [before, after].map(|event| event.map(usage).unwrap_or_default());
+    let [old, new] = [before, after].map(|event| event.map_or_default(usage));
     budget.replace_feed(old, new);
     if let Some(event) = before.filter(|_| old.backlog_bytes > 0) {
         budget.charge_backlog(old.backlog_bytes, 0, || event.backlog_shares());

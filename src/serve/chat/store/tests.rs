@@ -321,9 +321,7 @@ impl TestStore {
         let part = backup::RestorePart { partition, streams };
         let replica = self.partitions.of(partition).replica();
         let recollection = Recollection {
-            sequence: replica
-                .map(|replica| replica.sync_state().sequence)
-                .unwrap_or_default(),
+            sequence: replica.map_or_default(|replica| replica.sync_state().sequence),
             ..Recollection::default()
         };
         self.restore_part(ctx, part, &recollection, |_| None);

@@ -202,9 +202,7 @@ impl MemberLog {
                     add(user, MemberChangeKind::Read(after.read));
                 }
                 let [before, after] = [replica.rows().get(room, key), Some(state)].map(|state| {
-                    record(state, None)
-                        .map(|(member, _)| member.details.clone())
-                        .unwrap_or_default()
+                    record(state, None).map_or_default(|(member, _)| member.details.clone())
                 });
                 if before.data != after.data || has_history_changed {
                     add(user, MemberChangeKind::Data);

@@ -197,7 +197,7 @@ impl<'a> View<'a> {
         let rows = self.replica.rows().of(stream, Some(after));
         let stream = stream.clone();
         rows.filter_map(move |(key, state, offset)| {
-            let state = Some(state).filter(|_| offset <= self.committed);
+            let state = (offset <= self.committed).then_some(state);
             Some((
                 key,
                 state.or_else(|| self.owner.undo.committed(&stream, key))?,

@@ -288,7 +288,7 @@ pub struct Config {
 
 impl Config {
     /// The default for [`Config::max_absence`], for a node with a data directory.
-    pub const MAX_ABSENCE: Duration = Duration::from_secs(30 * 24 * 3600);
+    pub const MAX_ABSENCE: Duration = Duration::from_hours(30 * 24);
     /// The maximum for [`Config::replicas`]. Every write waits for all replicas.
     pub const REPLICAS_MAX: u8 = 5;
 

@@ -204,11 +204,7 @@ impl Parking {
 
     /// Takes a room's inputs, while its activation continues.
     pub fn take(&mut self, room: &RoomName) -> Vec<(Input, Continuation)> {
-        let inputs = self
-            .rooms
-            .get_mut(room)
-            .map(std::mem::take)
-            .unwrap_or_default();
+        let inputs = self.rooms.get_mut(room).map_or_default(std::mem::take);
         self.count -= inputs.len();
         inputs
     }

@@ -214,10 +214,7 @@ impl ReceiptSender {
                 to: Some(&to),
                 id: Some(message.id()),
                 body: Some(message.meta_and_body().1),
-                ..session
-                    .as_deref()
-                    .map(Session::observed)
-                    .unwrap_or_default()
+                ..session.as_deref().map_or_default(Session::observed)
             });
         self.observer.receipt(&receipt, observations);
         // A session gets one reply for all the messages, so collect their IDs before the loop

@@ -567,7 +567,7 @@ impl Session {
 
     /// Queues the receipt for message `id`.
     pub(crate) fn send_receipt(&self, id: &str, receipt: Receipt) {
-        let ids = smallvec::smallvec![id.into()];
+        let ids = [id.into()].into();
         self.send_reply(Reply::Receipts { ids, receipt });
     }
 

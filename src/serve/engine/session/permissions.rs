@@ -274,9 +274,7 @@ impl Permissions {
         let is_subscriber =
             matches!(leased, Leased::Presence(StreamKey::Room(room)) if session.is_in(room));
         let room = leased.action(is_subscriber).room();
-        let status = room
-            .map(|room| session.member_status(room))
-            .unwrap_or_default();
+        let status = room.map_or_default(|room| session.member_status(room));
         self.update_lease(session, leased, |lease| {
             if let Some(user) = watched.filter(|_| lease.basis == Basis::Membership) {
                 // This only takes effect if the user is no longer watched through any room.

@@ -116,7 +116,7 @@ pub fn mark_read<S: SessionHandle>(
     let respond = move |replicas: Result<u8, Rejection>| match replicas {
         Ok(replicas) => {
             request.session.record_ack(&stream, position);
-            let ids = smallvec::smallvec![request.id.clone()];
+            let ids = [request.id.clone()].into();
             let receipt = Receipt::Accepted {
                 replicas,
                 duplicate: false,

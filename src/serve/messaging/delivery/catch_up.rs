@@ -180,7 +180,7 @@ impl CatchUpBudget {
         // The closure always returns `Some`, so the update cannot fail.
         let _ = self
             .0
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, subtract);
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, subtract);
     }
 }
 

@@ -135,7 +135,7 @@ impl ReadHistory {
             ));
         }
         let grant = known.or(reader.grant);
-        ControlFlow::Continue(grant.map(|grant| grant.hidden_before()).unwrap_or_default())
+        ControlFlow::Continue(grant.map_or_default(|grant| grant.hidden_before()))
     }
 
     /// Creates the request for the page that a client or backend has selected.

@@ -64,7 +64,7 @@ pub struct Room<H, J, R = ()> {
     /// Number of listeners that are subscribers.
     subscribers: usize,
     /// Listeners that have [`Member`] state, by user.
-    members: Map<UserId, SmallVec<[SessionId; 1]>>,
+    members: Map<UserId, SmallVec<SessionId, 1>>,
     fetches: u64,
     /// Messages that have not yet reached every listener.
     queue: VecDeque<Posted<R>>,

@@ -252,7 +252,7 @@ impl<S: SenderHandle> SendQueues<S> {
                 to: attempt_id.send_queue.0.clone(),
                 messages,
                 previous,
-                failed: gap.map(Predecessors::keys).unwrap_or_default(),
+                failed: gap.map_or_default(Predecessors::keys),
                 condition,
                 trace,
             };

@@ -156,7 +156,7 @@ pub struct TransientMessages {
     /// The ID, packed [`Meta`] and body of every message, concatenated to avoid an allocation per
     /// message.
     text: String,
-    lengths: SmallVec<[Lengths; 1]>,
+    lengths: SmallVec<Lengths, 1>,
     body_bytes: usize,
     /// The number of bytes that JSON escaping adds to the IDs.
     escape_bytes: usize,

@@ -26,7 +26,7 @@ const ENTRY_BYTES: usize = 8;
 pub type RequestId = SmolStr;
 
 /// The IDs of requests that share an outcome. A single ID is stored inline.
-pub type RequestIds = SmallVec<[RequestId; 1]>;
+pub type RequestIds = SmallVec<RequestId, 1>;
 
 /// Why a call failed.
 #[derive(Debug, Clone, PartialEq, Eq)]

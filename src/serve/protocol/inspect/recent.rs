@@ -19,7 +19,7 @@ const ENTRIES_MAX: usize = 10_000;
 /// prevents one client from evicting everyone else's entries.
 const ACCOUNT_ENTRIES_MAX: usize = 16;
 /// How long an entry is retained. Matches the default of `--inbox-age`.
-const AGE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+const AGE_MAX: Duration = Duration::from_hours(24);
 /// Maximum number of entries in a response. [`keep_latest`] applies this separately to closes,
 /// `offline` rejections and other rejections.
 const REPORTED_MAX: usize = 25;

@@ -21,7 +21,7 @@ const COMMAND_BYTES: usize = 256;
 const NONCES_MAX: usize = 4 * BYTES_MAX / COMMAND_BYTES;
 /// Maximum time for which a member can miss commands before it is marked as down.
 const DETECTION_DELAY_MAX: Duration = Duration::from_secs(60);
-const DOWN_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+const DOWN_MAX: Duration = Duration::from_hours(24);
 
 /// The commands that members have missed while down. All times share one arbitrary origin.
 #[derive(Debug, Default)]

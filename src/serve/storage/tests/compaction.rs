@@ -95,7 +95,7 @@ fn erases_removed_data_in_time_and_rewrites_only_changed_groups() {
     let before = directory.contents();
     node.replicas.now += 10 * INTERVAL;
     node.settle();
-    assert!(directory.contents() == before);
+    assert_eq!(directory.contents(), before);
 }
 
 #[test]

@@ -298,7 +298,7 @@ fn a_node_that_reaches_no_seed_logs_the_reason_for_each_one() {
 
 #[test]
 fn a_node_is_not_ready_while_its_clock_is_days_behind() {
-    let Some(late) = LateClock::new(Duration::from_secs(3 * 24 * 3600)) else {
+    let Some(late) = LateClock::new(Duration::from_hours(3 * 24)) else {
         return;
     };
     let mut cluster = Cluster::reserve(3);

@@ -61,7 +61,7 @@ fn a_link_is_an_ordinary_grpc_call() {
         outcome: Outcome::Done,
         body: ReplyBody::of::<CheckOnline>(Online(vec![false; 20_000])),
     };
-    assert!(replies == [expected]);
+    assert_eq!(replies, [expected]);
 }
 
 /// The node discards the first link's state, and the caller only resends that state if it sees the

@@ -10,6 +10,7 @@ use hyper::Uri;
 use hyper_util::rt::TokioIo;
 use prost::Message as _;
 use ringpost::id::{Generation, NodeId};
+use ringpost_base::tls::crypto_provider;
 use ringpost_cluster::membership::{Exchange, Identity, Record};
 use ringpost_cluster::ring::view::{Member, MemberState, Standing};
 use ringpost_map::advertised::Storage;
@@ -124,8 +125,7 @@ pub fn tls(ca: &Ca, own: Option<&CertifiedKey>) -> TlsConnector {
         |text: &str| CertificateDer::from_pem_slice(text.as_bytes()).expect("valid PEM");
     let mut roots = RootCertStore::empty();
     roots.add(certificate(&ca.pem)).expect("a valid CA");
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let config = ClientConfig::builder_with_provider(provider)
+    let config = ClientConfig::builder_with_provider(crypto_provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .expect("the provider supports TLS 1.3")
         .with_root_certificates(roots);

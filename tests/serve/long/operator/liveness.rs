@@ -84,7 +84,7 @@ fn writes_continue_when_a_follower_is_blocked_outbound() {
 
 #[test]
 fn a_node_that_restarts_with_an_earlier_clock_serves_its_partitions() {
-    let Some(clock) = LateClock::new(Duration::from_secs(2 * 3600)) else {
+    let Some(clock) = LateClock::new(Duration::from_hours(2)) else {
         return;
     };
     let mut scenario = Scenario::new(3).serving(ALL);

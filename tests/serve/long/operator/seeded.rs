@@ -379,7 +379,7 @@ fn number(variable: &str) -> Option<u64> {
 
 #[test]
 fn random_faults_and_mistakes_preserve_safety_and_liveness() {
-    let Some(clock) = LateClock::new(Duration::from_secs(2 * 3600)) else {
+    let Some(clock) = LateClock::new(Duration::from_hours(2)) else {
         return;
     };
     let only = number("RINGPOST_SIM_SEED");

@@ -276,7 +276,7 @@ fn publish(
     fs::write(settings.out.join("postgres.log"), database.log()).expect("the log can be written");
     fs::write(settings.out.join("soak.md"), &report.text).expect("the report can be written");
     // The last fault may have outlasted the load.
-    let end = samples.last().map(|sample| sample.at).unwrap_or_default();
+    let end = samples.last().map_or_default(|sample| sample.at);
     let svg = plot::draw(samples, faults, settings.duration.max(end));
     fs::write(settings.out.join("soak.svg"), svg).expect("the plot can be written");
 }

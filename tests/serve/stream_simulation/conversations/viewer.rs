@@ -270,8 +270,7 @@ impl World {
                     }
                     let users = reactions.iter().filter(|(own, _)| *own == name);
                     let has_erasable = reactions.contains(&(name.clone(), erasable));
-                    counts =
-                        Some((count, users.count() as u64, has_erasable)).filter(|_| is_complete);
+                    counts = is_complete.then_some((count, users.count() as u64, has_erasable));
                 }
             }
         }
@@ -316,7 +315,7 @@ impl World {
     /// Returns whether the app has followed a room without ever losing access to it.
     fn follows(&self, client: usize, room: usize) -> bool {
         let view = self.chat.devices[client].views.get(&room);
-        match view.map(|view| view.following).unwrap_or_default() {
+        match view.map_or_default(|view| view.following) {
             Following::Nothing => false,
             Following::Joined => true,
             Following::AsMemberSince(since) => self.is_known_member(client, room, since),

@@ -100,13 +100,13 @@ async fn write_from(
         .collect();
     let rows = connection.query(&statement, &parameters).await?;
     let numbers: Vec<i64> = rows.first().ok_or(InvalidRow)?.try_get(0)?;
-    let sequence = |pair: &[i64]| -> Result<Sequence, InvalidRow> {
+    let sequence = |&[generation, writes]: &[i64; 2]| -> Result<Sequence, InvalidRow> {
         Ok(Sequence {
-            generation: from_bigint(pair[0])?,
-            writes: from_bigint(pair[1])?,
+            generation: from_bigint(generation)?,
+            writes: from_bigint(writes)?,
         })
     };
-    let sequences = numbers.chunks_exact(2).map(sequence);
+    let sequences = numbers.as_chunks().0.iter().map(sequence);
     Ok(Written {
         sequences: sequences.collect::<Result<_, _>>()?,
         too_old: too_old.len() as u64,
@@ -228,7 +228,7 @@ fn gap_for(MessageWrite { stream, record, .. }: &MessageWrite, dedupe_ms: Millis
 
 fn removal_json(removal: &Removal) -> serde_json::Value {
     json!({
-        "stream": removal.stream.as_ref().map(StreamKey::full_name).unwrap_or_default(),
+        "stream": removal.stream.as_ref().map_or_default(StreamKey::full_name),
         "sender": removal.sender.as_ref().map_or("", UserId::as_str),
         "version": removal.version.0,
     })

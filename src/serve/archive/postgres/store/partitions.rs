@@ -143,21 +143,21 @@ pub(super) async fn survey(
         .snapshot([&general, &changed], &[(&known, Type::INT8_ARRAY)])
         .await?;
 
-    let status = |numbers: &[i64]| {
+    let status = |&[partition, generation, writes, fencing_token, is_behind]: &[i64; 5]| {
         Ok(PartitionStatus {
-            partition: PartitionId(numbers[0].try_into().map_err(|_| InvalidRow)?),
+            partition: PartitionId(partition.try_into().map_err(|_| InvalidRow)?),
             sequence: Sequence {
-                generation: from_bigint(numbers[1])?,
-                writes: from_bigint(numbers[2])?,
+                generation: from_bigint(generation)?,
+                writes: from_bigint(writes)?,
             },
-            fencing_token: from_bigint(numbers[3])?,
-            is_behind: numbers[4] != 0,
+            fencing_token: from_bigint(fencing_token)?,
+            is_behind: is_behind != 0,
         })
     };
     for row in changed {
         let place = usize::try_from(number(&row, "place")?).map_err(|_| InvalidRow)?;
         let numbers: Vec<i64> = row.try_get(2)?;
-        let partitions = numbers.chunks_exact(5).map(status);
+        let partitions = numbers.as_chunks().0.iter().map(status);
         buckets[place - 1] = Bucket {
             checksum: row.try_get(1)?,
             partitions: partitions.collect::<Result<_, InvalidRow>>()?,

@@ -78,7 +78,7 @@ impl Listings {
             .iter()
             .position(fits)
             .and_then(|at| self.0.remove(at));
-        cached.map(|cached| cached.listing).unwrap_or_default()
+        cached.map_or_default(|cached| cached.listing)
     }
 
     fn keep(&mut self, now: Millis, next: &Cursor, listing: Listing) {

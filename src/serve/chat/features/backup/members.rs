@@ -130,8 +130,8 @@ pub(super) fn restore_tally_operation(
             Vec::new()
         },
         stored_from: 0,
-        newest_dropped: Some(tally.newest_dropped.max(saved_tally.newest_dropped))
-            .filter(|_| !is_cleared),
+        newest_dropped: (!is_cleared)
+            .then_some(tally.newest_dropped.max(saved_tally.newest_dropped)),
     });
     let is_new = own.is_none_or(|(own, _)| *own != tally);
     is_new.then(|| Operation::put(room, Key::Tally, state_of(version, tally)))

@@ -220,7 +220,7 @@ fn dedupe_window_must_outlast_client_retries() {
 
 #[test]
 fn messages_are_stored_for_at_most_thirty_days() {
-    let month = Duration::from_secs(30 * 24 * 60 * 60);
+    let month = Duration::from_hours(30 * 24);
     for (key, field) in [
         (
             "inbox-age",

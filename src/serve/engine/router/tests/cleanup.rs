@@ -118,7 +118,7 @@ fn drops_all_state_for_departed_users_and_rooms() {
     assert_eq!(count_mentions(&router), expected_mentions, "{router:?}");
     // Session closes are retained for a day.
     // One hour has already passed, so 23 more complete the day.
-    advance_and_tick(Duration::from_secs(23 * 3600));
+    advance_and_tick(Duration::from_hours(23));
     assert_eq!(count_mentions(&router), 0, "{router:?}");
 }
 

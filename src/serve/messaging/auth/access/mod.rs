@@ -599,7 +599,7 @@ impl fmt::Display for Decision<'_> {
 // Rules.
 
 /// Upper bound for [`RoomRule::age`].
-const AGE_MAX: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+const AGE_MAX: Duration = Duration::from_hours(30 * 24);
 
 /// A rule's value for an action: who is allowed, or who makes the decision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]

@@ -87,12 +87,7 @@ impl SessionClaims {
 
     /// Parses the permissions in `claims`, and stores the full set as JSON.
     pub fn new(claims: &Claims) -> Self {
-        let permissions = |name| {
-            claims
-                .get(name)
-                .map(Permissions::from_claim)
-                .unwrap_or_default()
-        };
+        let permissions = |name| claims.get(name).map_or_default(Permissions::from_claim);
         let json = serde_json::to_string(claims).expect("claims serialize to JSON");
         let json = json.into();
         let rooms = permissions("rooms");

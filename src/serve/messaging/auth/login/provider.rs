@@ -23,7 +23,7 @@ const AGE_DEFAULT: Duration = Duration::from_secs(60);
 /// Bounds on the refresh interval. The maximum limits how long a revoked key keeps working. Some
 /// providers would allow a full day.
 const AGE_MIN: Duration = Duration::from_secs(5);
-const AGE_MAX: Duration = Duration::from_secs(15 * 60);
+const AGE_MAX: Duration = Duration::from_mins(15);
 /// Maximum retry delay. The delay starts at one second, and doubles after each failure.
 const RETRY_MAX: Duration = Duration::from_secs(30);
 /// The rate limit for fetches triggered by tokens with unknown keys.

@@ -31,7 +31,7 @@ pub(super) fn as_string(raw: &str) -> Option<Cow<'_, str>> {
 /// The inline capacity covers nearly all requests, so parsing usually does not allocate.
 #[derive(Default)]
 pub(super) struct Fields<'a> {
-    all: SmallVec<[(Cow<'a, str>, &'a str); 8]>,
+    all: SmallVec<(Cow<'a, str>, &'a str), 8>,
     /// A Bloom filter of the names. Most lookups are for options that a request does not have.
     names: u64,
 }

@@ -44,7 +44,7 @@ impl<'a> Scanner<'a> {
         self.peek()?;
         let start = self.at;
         // The closing brackets of the open arrays and objects.
-        let mut open = SmallVec::<[u8; 16]>::new();
+        let mut open = SmallVec::<u8, 16>::new();
         loop {
             if open.last() == Some(&b'}') {
                 self.name()?;

@@ -175,9 +175,7 @@ fn accept_deflate(offer: &str) -> Option<(Deflate, String)> {
         }
         seen.push(name);
     }
-    let size = window
-        .map(|bits| format!("; server_max_window_bits={bits}"))
-        .unwrap_or_default();
+    let size = window.map_or_default(|bits| format!("; server_max_window_bits={bits}"));
     let response =
         format!("{DEFLATE}; server_no_context_takeover; client_no_context_takeover{size}");
     let window_bits = window.unwrap_or(Deflate::WINDOW_BITS_MAX);

@@ -114,7 +114,7 @@ fn message_line(room: &str, from: &str, id: &str, ts: u64) -> Value {
 #[track_caller]
 fn call(node: &Node, method: &str, target: &str, body: &Value) -> Value {
     let body = Some(body).filter(|body| !body.is_null());
-    let body = body.map(Value::to_string).unwrap_or_default();
+    let body = body.map_or_default(Value::to_string);
     node.call_admin(method, &format!("/v1/{target}"), &body)
 }
 

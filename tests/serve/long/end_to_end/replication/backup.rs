@@ -224,7 +224,7 @@ fn a_three_node_backup_restores_acks_rooms_and_removals_into_one_or_four_nodes()
         let node = &new.nodes[size - 1];
         let restored = restore(node, &dir.file()).succeeded();
         assert!(restored.stderr.contains("100% restored"), "{restored:?}");
-        assert!(all(node) == before);
+        assert_eq!(all(node), before);
         let (mut client, _) = Client::welcomed(&node.url("bob"));
         client.expect_messages(&["m2", "m3"]);
         client.assert_quiet_and_alive();
@@ -447,7 +447,7 @@ fn a_backup_survives_an_owner_crash_but_fails_without_a_quorum() {
 
     let new = Cluster::of(1, &[]);
     restore(&new.nodes[0], &dir.file()).succeeded();
-    assert!(content(&new.nodes[0]) == before);
+    assert_eq!(content(&new.nodes[0]), before);
 }
 
 /// Starts a node that will not become ready.
@@ -581,7 +581,7 @@ fn a_restore_resumes_after_a_full_node_a_crash_and_an_interruption() {
     );
     node.signal(Signal::Kill);
     node.start();
-    assert!(content(node) == before);
+    assert_eq!(content(node), before);
 }
 
 #[test]

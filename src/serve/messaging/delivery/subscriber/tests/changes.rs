@@ -438,10 +438,10 @@ fn play(seed: u64) -> usize {
         }
     }
     replicas.commit(usize::MAX);
-    assert!(Replicas::stored(&replicas.follower) == replicas.latest());
+    assert_eq!(Replicas::stored(&replicas.follower), replicas.latest());
     for reader in &mut readers {
         while reader.read_live(&replicas, Outcome::Done) {}
-        assert!(reader.shown == replicas.latest());
+        assert_eq!(reader.shown, replicas.latest());
     }
     drop((replicas, stale));
     assert_eq!(budget.usage().total(), 0);

@@ -408,7 +408,7 @@ fn an_open_message_holds_512_kib_and_the_room_list_truncates_it() {
     }
     for _ in ids {
         let page = ann.find(TIMEOUT, |frame| frame["type"] == "history");
-        assert!(page.expect("a page")["messages"][0]["body"] == full_body);
+        assert_eq!(page.expect("a page")["messages"][0]["body"], full_body);
     }
     let reply = ann.request(&json!({"type": "rooms", "id": "q"}));
     let last = &reply["rooms"][0]["last"];

@@ -46,7 +46,7 @@ impl App {
 /// Responds with the call's argument, or never if that is `null`.
 fn as_told(callback: &Value) -> String {
     let response = Some(&callback["body"]).filter(|body| !body.is_null());
-    response.map(Value::to_string).unwrap_or_default()
+    response.map_or_default(Value::to_string)
 }
 
 fn call(client: &mut Client, body: &Value) -> Value {

@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
+use ringpost_base::tls::crypto_provider;
 use ringpost_testkit::client::{KEY, is_timeout};
 use ringpost_testkit::frames::{self, CLOSE, TEXT};
 use ringpost_testkit::{Response, TIMEOUT};
-use rustls::crypto::ring;
 use rustls::pki_types::ServerName;
 use rustls::{
     ClientConfig, ClientConnection, RootCertStore, StreamOwned, SupportedProtocolVersion,
@@ -58,7 +58,7 @@ impl Authority {
     pub fn client(&self, versions: &[&'static SupportedProtocolVersion]) -> Arc<ClientConfig> {
         let mut roots = RootCertStore::empty();
         roots.add(self.0.der().clone()).unwrap();
-        let mut config = ClientConfig::builder_with_provider(ring::default_provider().into())
+        let mut config = ClientConfig::builder_with_provider(crypto_provider())
             .with_protocol_versions(versions)
             .unwrap()
             .with_root_certificates(roots)
