@@ -174,7 +174,7 @@ impl Server {
         counter.inc();
         if let Some(count) = locked(&self.rejected_clients_log).allow() {
             let address = remote.ip().to_canonical();
-            tracing::warn!(%address, limit = setting, refused = count,
+            tracing::warn!(%address, limit = setting, count,
                 "rejecting clients that exceed a limit; if this address is a proxy, add it to \
                  --trusted-proxies and configure it to forward client addresses");
         }

@@ -63,7 +63,7 @@ impl Server {
         self.router.counters().proxy_headers_rejected.inc();
         if let Some(count) = locked(&self.rejected_proxy_headers_log).allow() {
             let address = remote.ip().to_canonical();
-            tracing::warn!(%address, %reason, refused = count, "rejected a PROXY header");
+            tracing::warn!(%address, %reason, count, "rejected a PROXY header");
         }
     }
 }

@@ -132,7 +132,7 @@ impl JournalWriter {
     pub(super) fn report(&self, error: &io::Error) {
         self.journal.set_failed(true);
         tracing::error!(node = %self.router.me(), %error,
-            refuses_messages = self.journal.rejects(), "the data directory cannot be written");
+            rejects_messages = self.journal.rejects(), "the data directory cannot be written");
         self.router.counters().disk_errors.inc();
     }
 

@@ -199,8 +199,7 @@ impl ReceiptSender {
         if outcome == Outcome::OverNodeQuota
             && let Some(count) = locked(&self.quota_warnings).allow()
         {
-            tracing::warn!(node = %self.me, user = %Quoted::new(first.message.from()),
-                refused = count,
+            tracing::warn!(node = %self.me, user = %Quoted::new(first.message.from()), count,
                 "a user has exhausted their share of a node's memory; rejecting further messages");
         }
         let session = match &first.sender {
