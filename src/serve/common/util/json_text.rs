@@ -97,8 +97,7 @@ pub fn string_end(json: &[u8], mut at: usize) -> usize {
 
 /// Returns the first `bytes` bytes of `json`, rounded up to a character boundary.
 pub fn prefix(json: &str, bytes: usize) -> &str {
-    let end = (bytes..json.len()).find(|at| json.is_char_boundary(*at));
-    &json[..end.unwrap_or(json.len())]
+    &json[..json.ceil_char_boundary(bytes)]
 }
 
 /// Returns the byte range that `slice` occupies in `json`. `slice` must be borrowed from `json`.
@@ -112,9 +111,7 @@ pub fn range_within(json: &str, slice: &str) -> Range<usize> {
 fn string_cut(json: &str, start: usize, limit: usize) -> usize {
     let straddling = escapes(json, start).find(|escape| escape.end > limit);
     let limit = straddling.map_or(limit, |escape| escape.start.min(limit));
-    (start..=limit)
-        .rfind(|at| json.is_char_boundary(*at))
-        .unwrap_or(start)
+    json.floor_char_boundary(limit).max(start)
 }
 
 /// Truncates a JSON value to at most `bytes_max` bytes while keeping it valid.

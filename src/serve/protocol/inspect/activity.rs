@@ -204,8 +204,7 @@ pub fn truncate(text: &str, bytes_max: usize) -> Box<str> {
     if text.len() <= bytes_max {
         return text.into();
     }
-    let start = (0..=bytes_max).rev().find_map(|end| text.get(..end));
-    format!("{}…", start.unwrap_or_default()).into()
+    format!("{}…", &text[..text.floor_char_boundary(bytes_max)]).into()
 }
 
 #[cfg(test)]

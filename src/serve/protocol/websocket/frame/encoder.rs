@@ -72,10 +72,7 @@ pub fn close(code: Option<u16>, reason: &str) -> Bytes {
     let Some(code) = code else {
         return frame(OpCode::Close, b"");
     };
-    let mut end = reason.len().min(CLOSE_REASON_BYTES_MAX);
-    while !reason.is_char_boundary(end) {
-        end -= 1;
-    }
+    let end = reason.floor_char_boundary(CLOSE_REASON_BYTES_MAX);
     let payload = [&code.to_be_bytes(), &reason.as_bytes()[..end]].concat();
     frame(OpCode::Close, &payload)
 }
