@@ -31,7 +31,8 @@ jobs:
   linux:
     runs-on: ubuntu-24.04
     timeout-minutes: 300
-    # .ci/run installs Debian packages as root. Rust is pinned, because each release adds new lints.
+    # .ci/run installs Debian packages as root. Rust is pinned to `rust-version`, which also
+    # keeps the lints of newer releases out.
     container:
       image: rust:1.100-bookworm
       # The tests create network and mount namespaces, and kill processes that an init must reap.
@@ -61,12 +62,9 @@ jobs:
       - name: Let root use the runner's checkout
         run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: rustup component add clippy rustfmt
-      # .ci/run skips the corresponding checks if these are missing.
-      - name: Install the MSRV toolchain and cargo-deny
+      # .ci/run skips the check of bans and sources without it.
+      - run: cargo install --locked cargo-deny
         if: env.RUNS_ALL == 'true'
-        run: |
-          rustup toolchain install --profile minimal --no-self-update "$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)"
-          cargo install --locked cargo-deny
       - uses: actions/download-artifact@v8
         if: inputs.artifact
         with:

@@ -49,6 +49,7 @@ jobs:
         with:
           node-version: 26
           package-manager-cache: false
+      - run: rustup default 1.100
       - name: Install musl for static linking
         if: runner.os == 'Linux'
         run: |
@@ -99,6 +100,7 @@ jobs:
         with:
           node-version: 26
           package-manager-cache: false
+      - run: rustup default 1.100
       - run: .ci/release chart
       - run: .ci/release npm
       - run: .ci/release python

@@ -215,10 +215,7 @@ export interface Options {
    * it in as a different user.
    */
   tokenless?: boolean;
-  /**
-   * A WebSocket implementation, such as the `ws` package, for platforms that lack one (Node before
-   * version 22).
-   */
+  /** A WebSocket implementation to use instead of the platform's, such as the `ws` package. */
   WebSocket?: new (url: string, protocols?: string[]) => any;
   /** A custom `fetch` implementation for requests to `/locate`. */
   fetch?: typeof fetch;

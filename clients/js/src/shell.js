@@ -178,8 +178,8 @@ export function createShell(settings, events) {
         run(() => connections.text(link, data));
       socket.onclose = (/** @type {CloseEvent} */ { code, reason }) =>
         run(() => connections.closed(link, code, reason));
-      // On a refused connection, Node 22 emits only `error`. Other platforms follow it with
-      // `close`, which is then ignored.
+      // Only `error` can say why a connection failed, so it takes the place of the `close` that
+      // follows it.
       socket.onerror = (/** @type {any} */ { message = "" }) => {
         if (!link.connectedAt) socket.onclose({ code: 1006, reason: message });
       };
