@@ -68,16 +68,10 @@ pub fn repository_root() -> &'static Path {
     kit.ancestors().nth(2).expect("the kit is in tests/kit")
 }
 
-/// Returns the output directory of the current Cargo profile, such as `target/debug`.
-fn profile_dir() -> PathBuf {
-    let test = std::env::current_exe().expect("the test binary has a path");
-    let directory = test.ancestors().nth(2);
-    directory.expect("test binaries are in deps/").to_owned()
-}
-
 /// Returns `target/tmp`, the scratch directory of tests and benchmarks.
 pub fn tmp_dir() -> PathBuf {
-    profile_dir().with_file_name("tmp")
+    let profile = Path::new(node::built_binary()).parent();
+    profile.expect("the path is absolute").with_file_name("tmp")
 }
 
 /// Parses an environment variable, or returns `default` if it is unset.

@@ -20,8 +20,10 @@ use super::{http, process};
 
 /// Returns the path of the `ringpost` binary that Cargo built for the running test or benchmark.
 pub fn built_binary() -> &'static str {
-    static PATH: LazyLock<String> =
-        LazyLock::new(|| crate::profile_dir().join("ringpost").display().to_string());
+    static PATH: LazyLock<String> = LazyLock::new(|| {
+        std::env::var("CARGO_BIN_EXE_ringpost")
+            .expect("CARGO_BIN_EXE_ringpost is set, as it is by `cargo test` and `cargo bench`")
+    });
     &PATH
 }
 
