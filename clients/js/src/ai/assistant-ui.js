@@ -34,10 +34,11 @@ export function useBranches(chat, transport, thread) {
   const isRunning = () => thread.getState().isRunning;
   const isBusy = useSyncExternalStore(thread.subscribe, isRunning, isRunning);
   const attempt = useRef("");
+  const importedCalls = useRef("");
 
-  // assistant-ui runs the frontend tools of every new message, unless it was imported. This effect
-  // precedes the one in which the runtime reads `chat.messages`, so that a response from another
-  // device or from before a reload is imported first.
+  // assistant-ui runs the frontend tools of every new message, unless it was imported. It starts
+  // them asynchronously, so a response from another device or from before a reload must be imported
+  // in the commit that shows it, whether or not the runtime has already read `chat.messages`.
   useLayoutEffect(() => {
     if (isRunning() || chat.status === "submitted" || chat.status === "streaming") return;
     // An import would abort this page's own tool calls, even those that are not running yet.
@@ -56,7 +57,11 @@ export function useBranches(chat, transport, thread) {
     // The runtime may discard part of an import. Importing that again would never end.
     const isDue = !isEqual && wanted !== attempt.current;
     attempt.current = isEqual ? "" : wanted;
-    if (!isDue) return;
+    const waiting = chat.messages.flatMap(({ parts }) => parts.filter(isWaiting));
+    const calls = waiting.map(({ toolCallId }) => toolCallId).join();
+    const hasNewCalls = calls && calls !== importedCalls.current;
+    importedCalls.current = calls;
+    if (!isDue && !hasNewCalls) return;
     // An import sets the messages, and with `throttle`, `chat.messages` may be out of date.
     chat.setMessages((messages) => {
       const headId = messages.at(-1)?.id;
