@@ -85,7 +85,8 @@ export function createShell(settings, events) {
   function flushAt(deadline) {
     clearTimeout(timer);
     if (deadline === Infinity) return;
-    const wait = Math.ceil(deadline - now());
+    // Node.js warns about a negative delay.
+    const wait = Math.max(Math.ceil(deadline - now()), 0);
     timer = setTimeout(flush, Math.min(wait, TIMER_MAX_MS));
   }
 

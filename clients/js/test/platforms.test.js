@@ -1,4 +1,4 @@
-// Tests the client on platforms that lack some web APIs: Jest and React Native.
+// Tests the client against the quirks of Jest, React Native and Node.js.
 
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
@@ -121,4 +121,16 @@ it("URLs are normalized, resolved and extended", (test) => {
   assert.equal(resolve("/n2/ws#x", "ws://n1:1/ws?a"), "ws://n1:1/n2/ws");
   const parameters = { user: "a&b+\ud800😀", epoch: undefined, offset: 0 };
   assert.equal(withQuery("ws://n1/ws?epoch=e&t=a?b&offset=1", parameters), "ws://n1/ws?t=a?b&user=a%26b%2B%EF%BF%BD%F0%9F%98%80&offset=0");
+});
+
+it("Node.js prints no warning for a timer that is already due", async () => {
+  const program = `
+    import { connect } from "./src/index.js";
+    import { conversations } from "./src/live/index.js";
+    class WebSocket { close() {} }
+    conversations(connect({ url: "ws://127.0.0.1:1", user: "ann", WebSocket })).open("a");
+    setImmediate(() => process.exit());
+  `;
+  const { stderr } = await run(ROOT, process.execPath, "--input-type=module", "--eval", program);
+  assert.equal(stderr, "");
 });

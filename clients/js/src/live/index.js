@@ -71,7 +71,8 @@ export function conversations(client, { storage, user } = {}) {
     model.tick();
     clearTimeout(timer);
     const deadline = model.deadline();
-    if (deadline < Infinity) timer = setTimeout(() => run(() => {}), Math.ceil(deadline - now()));
+    const wait = Math.max(Math.ceil(deadline - now()), 0);
+    if (deadline < Infinity) timer = setTimeout(() => run(() => {}), wait);
     // Use a separate microtask for each subscriber, because it may throw or reenter the model.
     for (const notify of subscribers) queueMicrotask(notify);
     return result;
