@@ -36,7 +36,7 @@ impl Set {
     }
 
     pub fn iter(self) -> impl Iterator<Item = usize> {
-        let end = (u64::BITS - self.0.leading_zeros()) as usize;
+        let end = self.0.bit_width() as usize;
         (0..end).filter(move |member| self.contains(*member))
     }
 
