@@ -118,6 +118,8 @@ impl Sandbox {
             "PATH",
             format!("{}:{before}", self.directory.join("bin").display()),
         );
+        // Centrifugo's client probes `localStorage`, which would add a warning to its output.
+        command.env("NODE_OPTIONS", "--no-experimental-webstorage");
         // Default to the first node's addresses. Flags still override them.
         if let Some(first) = self.cluster.nodes.first() {
             command.env("RINGPOST_LISTEN", first.listen.to_string());
