@@ -5,6 +5,7 @@ import itertools
 import json
 import signal
 import time
+from urllib.request import Request, urlopen
 
 import cent
 from centrifuge import Client, ClientEventHandler, SubscriptionEventHandler
@@ -59,14 +60,13 @@ async def connect(node, user):
 
 
 async def call(method, **fields):
-    request = getattr(cent, method.title().replace("_", "") + "Request")(**fields)
-    return await getattr(next(backends), method)(request)
+    return await getattr(next(backends), method)(**fields)
 
 
 async def error_of(method, **fields):
     try:
         await call(method, **fields)
-    except cent.CentApiResponseError as error:
+    except cent.ApiError as error:
         return error.code
 
 
@@ -83,17 +83,15 @@ async def publishing():
 
     # More than one page, in both directions.
     texts = [f"{number:04000}" for number in range(1, 60)]
-    requests = [cent.PublishRequest(channel="news", data=text) for text in texts]
-    replies = (await call("batch", requests=requests)).replies
+    batch = next(backends).new_batch()
+    pending = [batch.publish(channel="news", data=text) for text in texts]
+    await batch.send()
+    replies = [it.result() for it in pending]
     history = await call("history", channel="news", limit=-1)
     assert [it.data for it in history.publications] == [0] + texts
     assert [it.offset for it in history.publications] == [it.offset for it in [first] + replies]
     assert (history.epoch, history.offset) == (first.epoch, replies[-1].offset)
-    assert history.publications[0].model_dump(exclude_none=True) == {
-        "data": 0,
-        "offset": first.offset,
-        "tags": {"a": "b"},
-    }
+    assert history.publications[0] == cent.Publication(data=0, offset=first.offset, tags={"a": "b"})
 
     async def read(**fields):
         result = await call("history", channel="news", **fields)
@@ -113,7 +111,11 @@ async def publishing():
     assert (await call("history", channel="news", limit=-1)).publications == []
 
     channels = [f"chat:{number}" for number in range(2500)]
-    responses = (await call("broadcast", channels=channels + ["", "unknown:1"], data=1)).responses
+    try:
+        result = await call("broadcast", channels=channels + ["x" * 1000, "unknown:1"], data=1)
+    except cent.BroadcastFailedChannelsError as error:
+        result = error.result
+    responses = result.channels
     assert all(it.result.offset for it in responses[:-2])
     assert [it.error.code for it in responses[-2:]] == [107, 102]
 
@@ -123,7 +125,7 @@ async def subscribing(ann, ann2, bob):
     await call("publish", channel="team", data="missed")
     await call("subscribe", user="ann", channel="team", data="hello", info={"role": "admin"})
     since = cent.StreamPosition(offset=before.offset, epoch=before.epoch)
-    hidden = cent.ChannelOptionsOverride(presence=cent.BoolValue(value=False))
+    hidden = cent.SubscribeOptionOverride(presence=False)
     await call("subscribe", user="bob", channel="team", recover_since=since, override=hidden)
     await call("subscribe", user="ann", channel="team", info={"role": "admin"})
     sent = await call("publish", channel="team", data="new", tags={"a": "b"})
@@ -144,7 +146,7 @@ async def subscribing(ann, ann2, bob):
     assert described == {it.id: (it.id, "ann", {"role": "admin"}) for it in (ann, ann2)}, presence
     stats = await call("presence_stats", channel="team")
     assert (stats.num_clients, stats.num_users) == (2, 1)
-    assert (await call("channels", pattern="t?a*")).model_dump() == {
+    assert cent.to_dict(await call("channels", pattern="t?a*")) == {
         "channels": {"team": {"num_clients": 3}}
     }
     assert (await call("channels", pattern="tea")).channels == {}
@@ -164,7 +166,13 @@ async def subscribing(ann, ann2, bob):
         await asyncio.sleep(0.05)
 
     await call("unsubscribe", user="ann", channel="team", client=ann2.id)
-    await call("unsubscribe", user="bob", channel="")
+    # An empty channel means all of them, but `cent` does not send one.
+    everywhere = Request(
+        f"{setup['backends'][0]}/unsubscribe",
+        json.dumps({"user": "bob", "channel": ""}).encode(),
+        {"X-API-Key": setup["key"], "Content-Type": "application/json"},
+    )
+    (await asyncio.to_thread(urlopen, everywhere)).close()
     await call("broadcast", channels=["team"], data="private")
     await call("broadcast", channels=["#ann", "#bob"], data="personal")
     for client in ann2, bob:
@@ -192,7 +200,8 @@ async def closing(ann, ann2, bob):
 async def main():
     global backends
     sessions = [
-        cent.AsyncClient(url, setup["key"], timeout=setup["timeout"]) for url in setup["backends"]
+        cent.AsyncClient(url, api_key=setup["key"], request_timeout=setup["timeout"])
+        for url in setup["backends"]
     ]
     backends = itertools.cycle(sessions)
     await publishing()
@@ -201,7 +210,7 @@ async def main():
     await closing(*clients)
     print("done", flush=True)
     for session in sessions:
-        await session.close()
+        await session.aclose()
 
 
 asyncio.run(main())
