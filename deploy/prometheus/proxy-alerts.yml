@@ -83,7 +83,7 @@ groups:
           severity: warning
         annotations:
           summary: "Clients of {{ $labels.job }} keep opening WebSockets without a key"
-          description: "Those can reach any instance. Check that --key matches what the clients send."
+          description: "Those get 400, or reach any instance if that is allowed. Check that --key matches what the clients send."
           runbook_url: docs/operations/proxy.md#alerts
 
   - name: ringpost-proxy-node
@@ -108,6 +108,15 @@ groups:
           description: "Once they run out, the node responds with 503. Add nodes, or raise the limit."
           runbook_url: docs/operations/proxy.md#alerts
 
+      - alert: RingpostProxyHoldsDropped
+        expr: increase(ringpost_proxy_dropped_holds_total[10m]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} is forgetting idle keys, because it holds too many"
+          description: "Such a key can start on another instance while this app still has it loaded. Add nodes, or restart this one."
+          runbook_url: docs/operations/proxy.md#alerts
+
       # `ringpost serve` exports `ringpost_ready` too. The second metric selects proxy nodes.
       - alert: RingpostProxyNotReady
         expr: ringpost_ready == 0 and ringpost_proxy_in_ring
@@ -116,7 +125,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} is not ready for clients"
-          description: "The node has not joined a ring, or no peer can reach it. Its /readyz says why."
+          description: "The node has not joined a ring, no peer can reach it, or its app is starting or stopping. Its /readyz says why."
           runbook_url: docs/operations/proxy.md#alerts
 
       - alert: RingpostProxyNodeDown

@@ -135,7 +135,7 @@ tests:
           - exp_labels: { severity: warning, job: a, instance: n3 }
             exp_annotations:
               summary: n3 is not ready for clients
-              description: The node has not joined a ring, or no peer can reach it. Its /readyz says why.
+              description: The node has not joined a ring, no peer can reach it, or its app is starting or stopping. Its /readyz says why.
               runbook_url: docs/operations/proxy.md#alerts
     promql_expr_test:
       - expr: count_over_time(ALERTS{alertname="RingpostProxyRingSplit"}[10m])
@@ -265,7 +265,7 @@ tests:
           - exp_labels: { severity: warning, job: a }
             exp_annotations:
               summary: Clients of a keep opening WebSockets without a key
-              description: Those can reach any instance. Check that --key matches what the clients send.
+              description: Those get 400, or reach any instance if that is allowed. Check that --key matches what the clients send.
               runbook_url: docs/operations/proxy.md#alerts
     promql_expr_test:
       - expr: count_over_time(ALERTS{job!="a",alertstate="firing"}[10m])
@@ -288,6 +288,23 @@ tests:
               summary: n1 is using over 80% of its ports
               description: Once they run out, the node responds with 503. Add nodes, or raise the limit.
               runbook_url: docs/operations/proxy.md#alerts
+
+  - name: Reports dropped holds for ten minutes, but not a restart.
+    interval: 15s
+    input_series:
+      - { series: 'ringpost_proxy_dropped_holds_total{job="a",instance="n1"}', values: "0x8 4x60" }
+      - { series: 'ringpost_proxy_dropped_holds_total{job="a",instance="restarts"}', values: "4x8 0x60" }
+    alert_rule_test:
+      - { eval_time: 2m, alertname: RingpostProxyHoldsDropped }
+      - eval_time: 3m
+        alertname: RingpostProxyHoldsDropped
+        exp_alerts:
+          - exp_labels: { severity: warning, job: a, instance: n1 }
+            exp_annotations:
+              summary: n1 is forgetting idle keys, because it holds too many
+              description: Such a key can start on another instance while this app still has it loaded. Add nodes, or restart this one.
+              runbook_url: docs/operations/proxy.md#alerts
+      - { eval_time: 13m, alertname: RingpostProxyHoldsDropped }
 
   - name: Reports a node that stays down, only as a proxy node, and ignores a restart.
     interval: 15s
