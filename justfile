@@ -20,6 +20,10 @@ tools:
 fmt:
     .ci/run fmt
 
+# Lints JavaScript, Python and shell files, and type-checks those that are not tests.
+lint:
+    .ci/run lint
+
 # Checks the workflows and versions, and packages the chart and libraries. Publishes nothing.
 release:
     .ci/run tools release
