@@ -12,7 +12,7 @@ import { isRoutedBy } from "../key.js";
 const DRAWS_MAX = 1000;
 
 async function askNode(path) {
-  const response = await fetch(process.env.ADMIN_URL + path);
+  const response = await fetch(process.env.RINGPOST_ADMIN_URL + path);
   if (!response.ok) throw new Error(`the node responded with ${response.status}`);
   return response.json();
 }

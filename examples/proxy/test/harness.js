@@ -1,4 +1,4 @@
-// Runs instances of an app, each behind a `ringpost proxy` node, and moves a key between them.
+// Runs instances of an app as commands of `ringpost proxy`, and moves keys between them.
 
 import assert from "node:assert/strict";
 import { spawn, spawnSync } from "node:child_process";
@@ -7,7 +7,7 @@ import { cpSync, existsSync, mkdtempSync, readFileSync, rmSync } from "node:fs";
 import { get } from "node:http";
 import { connect, createServer } from "node:net";
 import { tmpdir } from "node:os";
-import { join } from "node:path";
+import { join, resolve } from "node:path";
 import { pipeline } from "node:stream";
 
 import { chromium } from "playwright-core";
@@ -58,7 +58,9 @@ export function start(t, [program, ...args], { cwd = ROOT, env } = {}) {
   const exit = once(child, "exit");
   const stop = (signal) => (child.kill(signal), within(`${program} exits`, exit));
   t.after(async () => {
-    await stop("SIGKILL");
+    // Two signals make ringpost kill its app before it exits. Equal ones could merge into one.
+    for (const signal of ["SIGCONT", "SIGTERM", "SIGINT"]) child.kill(signal);
+    await within(`${program} exits`, exit, 5000).catch(() => stop("SIGKILL"));
     if (t.passed === false && output) t.diagnostic(`${program} ${args.join(" ")}\n${output.slice(-3000)}`);
   });
   return { stop, signal: (name) => child.kill(name) };
@@ -121,22 +123,17 @@ export function keyOf(adminPort, id, prefix) {
   return until(`${id} owns a key`, () => isOwned(prefix + number++));
 }
 
-/** Nodes named n1, n2 and so on, with their apps, behind a round-robin TCP load balancer. */
+/** Nodes named n1, n2 and so on, which run their apps, behind a round-robin TCP load balancer. */
 export class Cluster {
   /** The load balancer's HOST:PORT. */
   address;
-  /** The running nodes, each with an `id` and a client `port`. */
+  /** The running nodes, each with an `id`, a client `port` and an `admin` port. */
   nodes = [];
   #t;
   #app;
-  /** The peer addresses of the first nodes. */
-  #seeds;
   #started = 0;
 
-  /**
-   * `app` has the values of `--key` and `--rebalance`, a `command`, and optionally its `cwd` and
-   * `env`. The command must listen on PORT and serve /healthz. It finds its node at ADMIN_URL.
-   */
+  /** `app` has the value of `--key`, a `command`, and optionally more `flags`, `cwd` and `env`. */
   static async start(t, app, size = 3) {
     const cluster = new Cluster();
     cluster.#t = t;
@@ -157,42 +154,39 @@ export class Cluster {
     this.address = `127.0.0.1:${balancer.address().port}`;
   }
 
-  /** Starts more nodes with their apps, and waits until they are in the ring. */
+  /** Starts more nodes, waits until they are in the ring, and returns them. */
   async add(count) {
-    const ports = await freePorts(4 * count);
-    const { key, rebalance, command, cwd, env } = this.#app;
+    const ports = await freePorts(3 * count);
+    const { key, flags = [], command, cwd, env } = this.#app;
     const local = (port) => `127.0.0.1:${port}`;
-    this.#seeds ??= ports.slice(0, count).map(local);
-    const nodes = [...this.nodes];
-    for (const peer of ports.splice(0, count)) {
-      const [appPort, port, admin] = ports.splice(0, 3);
-      const id = `n${++this.#started}`;
-      const variables = { ...env, PORT: appPort, ADMIN_URL: `http://${local(admin)}` };
-      const app = start(this.#t, command, { cwd, env: variables });
-      const flags = Object.entries({
-        id,
+    const added = Array.from({ length: count }, () => {
+      const [port, peer, admin] = ports.splice(0, 3);
+      return { id: `n${++this.#started}`, port, peer, admin };
+    });
+    const nodes = [...this.nodes, ...added];
+    for (const node of added) {
+      const settings = Object.entries({
+        id: node.id,
         key,
-        rebalance,
-        seeds: this.#seeds,
-        upstream: local(appPort),
-        "health-path": "/healthz",
-        listen: local(port),
-        "peer-listen": local(peer),
-        "admin-listen": local(admin),
+        seeds: nodes.map(({ peer }) => local(peer)),
+        listen: local(node.port),
+        "peer-listen": local(node.peer),
+        "admin-listen": local(node.admin),
       }).map(([name, value]) => `--${name}=${value}`);
-      const proxy = start(this.#t, [platform.binary, "proxy", ...flags]);
-      nodes.push({ id, port, admin, app, proxy });
+      const line = [resolve(platform.binary), "proxy", ...settings, ...flags, "--", ...command];
+      node.process = start(this.#t, line, { cwd, env });
     }
     await agreement(nodes.map((node) => node.admin));
     this.nodes = nodes;
+    return added;
   }
 
-  /** Signals a node, and kills its app once the node has exited. Returns the node's exit code. */
-  async #stop(node, signal) {
+  /** Signals a node, and waits until the others have dropped it. After SIGTERM, it must succeed. */
+  async stop(node, signal = "SIGTERM") {
     this.nodes = this.nodes.filter((other) => other !== node);
-    const [code] = await node.proxy.stop(signal);
-    await node.app.stop("SIGKILL");
-    return code;
+    const [code] = await node.process.stop(signal);
+    if (signal === "SIGTERM") assert.equal(code, 0, `the exit status of ${node.id}`);
+    await agreement(this.nodes.map(({ admin }) => admin));
   }
 
   /** Waits until all nodes route `key` to one running node other than `former`, and returns it. */
@@ -209,35 +203,36 @@ export class Cluster {
    */
   static async findKeys(t, prefixesById) {
     const script = "http.createServer((_, out) => out.end()).listen(process.env.PORT, '127.0.0.1')";
-    const app = { key: "path:1", rebalance: "never", command: [process.execPath, "-e", script] };
-    const cluster = await Cluster.start(t, app, 4);
-    const find = ([id, prefix]) => keyOf(cluster.nodes[0].admin, id, prefix);
+    const app = { key: "path:1", command: [process.execPath, "-e", script] };
+    const { nodes } = await Cluster.start(t, app, 4);
+    const find = ([id, prefix]) => keyOf(nodes[0].admin, id, prefix);
     const keys = await Promise.all(Object.entries(prefixesById).map(find));
-    await Promise.all(cluster.nodes.map((node) => cluster.#stop(node, "SIGKILL")));
+    await Promise.all(nodes.map((node) => node.process.stop("SIGTERM")));
     return keys;
   }
 
   /**
    * Adds n4, which must own `key`, then stops the key's holder with SIGTERM, and kills the next.
-   * Each change moves the key, except the first with `--rebalance never`. Calls `check` with a
-   * unique label before the first change and after each.
+   * Each change moves the key, but the first does so only if the app has a `--rebalance` flag.
+   * Before the first change and after each, calls `check` with a unique label, and with whether the
+   * key is on a new instance.
    */
   async changeThreeTimes(key, check) {
     const changes = {
       "a node joined": () => this.add(1),
-      "the holder stopped": async (holder) => assert.equal(await this.#stop(holder, "SIGTERM"), 0),
-      "the holder crashed": (holder) => this.#stop(holder, "SIGKILL"),
+      "the holder stopped": (holder) => this.stop(holder),
+      "the holder crashed": (holder) => this.stop(holder, "SIGKILL"),
     };
-    await check("at the start");
+    const rebalances = this.#app.flags?.some((flag) => flag.startsWith("--rebalance"));
+    await check("at the start", true);
     for (const [label, change] of Object.entries(changes)) {
       const holder = await this.holderOf(key);
       const startedAt = performance.now();
       await change(holder);
-      await agreement(this.nodes.map((node) => node.admin));
-      const stays = this.#app.rebalance === "never" && this.nodes.includes(holder);
+      const stays = !rebalances && this.nodes.includes(holder);
       const next = await this.holderOf(key, stays ? undefined : holder);
       if (stays) assert.equal(next.id, holder.id, `${key} stays after ${label}`);
-      await check(`after ${label}`);
+      await check(`after ${label}`, !stays);
       const seconds = ((performance.now() - startedAt) / 1000).toFixed(1);
       this.#t.diagnostic(`${label}: ${holder.id} to ${next.id}, checked after ${seconds} s`);
     }

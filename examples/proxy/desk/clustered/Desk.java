@@ -40,7 +40,7 @@ public class Desk {
         String to = parts[0], line = user + ": " + parts[1];
         String key = URLEncoder.encode(to, UTF_8).replace("+", "%20");
         String path = to.equals("*") ? "/v1/all/deliver" : "/v1/keys/" + key + "/deliver";
-        var post = HttpRequest.newBuilder(URI.create(System.getenv("ADMIN_URL") + path))
+        var post = HttpRequest.newBuilder(URI.create(System.getenv("RINGPOST_ADMIN_URL") + path))
             .header("Delivery-Secret", SECRET)
             .POST(HttpRequest.BodyPublishers.ofString(to + ": " + line)).build();
         queue = queue.thenCompose(x -> http.sendAsync(post, HttpResponse.BodyHandlers.discarding()))
