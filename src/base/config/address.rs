@@ -3,7 +3,7 @@
 //! A *client URL* is the `ws://` or `wss://` base URL that a node advertises to clients. Nothing in
 //! this module resolves host names.
 
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use hyper::Uri;
 use hyper::http::uri::Authority;
@@ -43,6 +43,15 @@ pub fn dialable_host(text: &str) -> Result<&str, AddressError> {
         Err(reason) => reason,
     };
     Err(AddressError::NotHostAndPort(reason))
+}
+
+/// Removes the brackets around an IPv4 address. A template such as `[$(POD_IP)]:7101` then works
+/// for both families.
+pub(super) fn without_ipv4_brackets(text: &str) -> String {
+    match text.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
+        Some((host, port)) if host.parse::<Ipv4Addr>().is_ok() => format!("{host}{port}"),
+        _ => text.to_owned(),
+    }
 }
 
 /// Returns `true` if `host` is a loopback address or `localhost`.
@@ -192,6 +201,12 @@ fn host_and_port(authority: &str) -> Result<(&str, Option<u16>), &'static str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_an_ipv4_address_loses_its_brackets() {
+        assert_eq!(without_ipv4_brackets("[10.0.0.1]:7101"), "10.0.0.1:7101");
+        assert_eq!(without_ipv4_brackets("[fd00::1]:7101"), "[fd00::1]:7101");
+    }
 
     #[test]
     fn peer_address_needs_a_dialable_host_and_port() {

@@ -16,7 +16,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::builder::BoolishValueParser;
+use clap::builder::{BoolishValueParser, StringValueParser, TypedValueParser as _};
 use clap::{Arg, ArgAction, Args, Command};
 use ipnet::IpNet;
 
@@ -79,7 +79,8 @@ pub struct NodeConfig {
     /// Address that other nodes use to reach this node. Default: the `--peer-listen` address
     ///
     /// Required if `--peer-listen` is a wildcard address.
-    #[arg(value_name = "HOST:PORT")]
+    #[arg(value_name = "HOST:PORT",
+          value_parser = StringValueParser::new().map(|it| address::without_ipv4_brackets(&it)))]
     pub advertise_peer: Option<String>,
 
     /// This node's share of the ring, relative to other nodes (1-64). Default: 1

@@ -89,7 +89,12 @@ impl BoundSocket {
         let bind = || {
             let socket = match address {
                 SocketAddr::V4(_) => TcpSocket::new_v4()?,
-                SocketAddr::V6(_) => TcpSocket::new_v6()?,
+                SocketAddr::V6(_) => {
+                    let socket = TcpSocket::new_v6()?;
+                    // `[::]` covers both families, whatever the system's default is.
+                    socket2::SockRef::from(&socket).set_only_v6(false)?;
+                    socket
+                }
             };
             // The previous process may have left connections in `TIME_WAIT`. On Windows, this
             // option would instead allow binding a port that is in use.
