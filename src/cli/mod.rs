@@ -55,7 +55,7 @@ fn run() -> CommandResult {
         Settings::read(std::env::args_os(), ringpost_base::config::memory::limit())?;
     match command {
         #[cfg(feature = "proxy")]
-        Cli::Proxy(args) => run_async(proxy::run(*args, &settings)),
+        Cli::Proxy(args) => outcome::run_on_this_thread(proxy::run(*args, &settings)),
         #[cfg(feature = "serve")]
         Cli::Serve(command) => serve::dispatch(command, &settings),
         Cli::Locate(args) => run_async(request::locate(args)),

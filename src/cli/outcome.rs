@@ -3,6 +3,8 @@
 use std::fmt::Display;
 use std::process::ExitCode;
 
+use tokio::runtime::Builder;
+
 /// Either the exit code of a command that has printed its own output, or an error for the caller to
 /// print.
 pub type CommandResult = Result<ExitCode, Failure>;
@@ -30,8 +32,18 @@ pub fn rejected(reason: impl Display) -> Failure {
 
 /// Runs an asynchronous command on a runtime of its own.
 pub fn run_async(command: impl Future<Output = CommandResult>) -> CommandResult {
-    let runtime = tokio::runtime::Runtime::new()
-        .map_err(|error| format!("failed to start the async runtime: {error}"))?;
+    run_on(Builder::new_multi_thread(), command)
+}
+
+/// Like [`run_async`], for a command that has little to do itself.
+#[cfg(feature = "proxy")]
+pub fn run_on_this_thread(command: impl Future<Output = CommandResult>) -> CommandResult {
+    run_on(Builder::new_current_thread(), command)
+}
+
+fn run_on(mut builder: Builder, command: impl Future<Output = CommandResult>) -> CommandResult {
+    let runtime = builder.enable_all().build();
+    let runtime = runtime.map_err(|error| format!("failed to start the async runtime: {error}"))?;
     let outcome = runtime.block_on(command);
     // Do not wait for blocking tasks: a hung DNS lookup would delay the exit.
     runtime.shutdown_background();

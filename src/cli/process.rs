@@ -2,39 +2,28 @@
 //! application: `--check`, logging, signals, the file descriptor limit and systemd notifications.
 
 use std::convert::Infallible;
-use std::fmt::Display;
 use std::io::ErrorKind;
 use std::net::TcpListener;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use futures_util::future::LocalBoxFuture;
-use ringpost::RunError;
+use futures_util::FutureExt as _;
+use futures_util::future::{Fuse, LocalBoxFuture};
 use ringpost::id::NodeId;
 use ringpost_base::config::NodeConfig;
 use ringpost_net::listen::addresses::Ready;
 use tokio::sync::mpsc;
-use tracing::{error, info, warn};
+use tracing::{info, warn};
 use tracing_subscriber::filter::LevelFilter;
 
 use super::open_files::raise_open_files;
 use super::outcome::{CommandResult, Failure, rejected};
 use super::output::{
-    LogFilter, LogFormat, flush_log, log_filter, print, print_in_background, print_stderr,
-    start_log,
+    LogFilter, LogFormat, log_filter, print, print_in_background, print_stderr, start_log,
 };
 use super::settings::Settings;
-use super::signals::{reload_signals, signals};
+use super::signals::{Signal, reload_signals, signals};
 use super::terminal;
-
-/// A running node of either kind. Both kinds document the methods.
-pub trait Supervised {
-    fn why_not_ready(&self) -> Option<String>;
-    fn reload(&self);
-    async fn dismissed(&self);
-    async fn drain(&self);
-    async fn wait(&self) -> Result<(), RunError>;
-}
 
 fn variable_warnings(settings: &Settings) -> Vec<String> {
     settings.unknown_variables(std::env::vars_os().map(|(name, _)| name))
@@ -117,88 +106,59 @@ impl Signals {
             reloads: reload_signals(),
         }
     }
-}
 
-/// Starts a node, and runs it until it fails or has drained. `announce` is called once it is
-/// listening.
-pub async fn supervise<N: Supervised>(
-    start: impl Future<Output = Result<N, impl Display>>,
-    Signals {
-        mut hangup,
-        mut reloads,
-    }: Signals,
-    announce: impl FnOnce(&N),
-) -> CommandResult {
-    let mut signals = signals();
-    let started = tokio::select! {
-        started = start => started,
-        _ = signals.recv() => return Ok(ExitCode::SUCCESS),
-        () = &mut hangup => return Ok(ExitCode::SUCCESS),
-    };
-    let node = started.map_err(|error| format!("the node cannot start: {error}"))?;
-    announce(&node);
-    let drained_by_signal = tokio::select! {
-        result = node.wait() => return to_command_result(result),
-        Some((signal, _)) = signals.recv() => {
-            info!(signal, "draining; send a second signal to exit immediately");
-            true
-        }
-        () = hangup => {
-            info!("draining because the terminal was closed");
-            false
-        }
-        () = node.dismissed() => {
-            info!("draining because an operator is removing this node");
-            false
-        }
-        never = notify_readiness(&node) => match never {},
-        never = reload_on(&mut reloads, &node) => match never {},
-    };
-    notify_systemd("STOPPING=1\nSTATUS=draining");
-    let second_signal = async {
-        // If the drain was not started by a signal, ignore the first one. A supervisor that is
-        // scaling down may stop a node that is already being removed, and a logout may send SIGTERM
-        // after the hangup. Neither should cut the drain short.
-        if !drained_by_signal {
-            signals.recv().await;
-        }
-        signals.recv().await
-    };
-    tokio::select! {
-        () = node.drain() => match node.wait().await {
-            // A replacement process with the same ID may start during the drain.
-            Err(RunError::Replaced { .. }) => Ok(ExitCode::SUCCESS),
-            result => to_command_result(result),
-        },
-        never = reload_on(&mut reloads, &node) => match never {},
-        Some((signal, exit_code)) = second_signal => {
-            warn!(signal, "exiting before the drain has finished");
-            flush_log();
-            std::process::exit(exit_code)
+    /// Also handles SIGTERM and SIGINT, which have ended the process until now.
+    pub fn listen(self) -> Requests {
+        Requests {
+            hangup: self.hangup.fuse(),
+            reloads: self.reloads,
+            stops: signals(),
+            has_had_stop_signal: false,
         }
     }
 }
 
-fn to_command_result(result: Result<(), RunError>) -> CommandResult {
-    result.map(|()| ExitCode::SUCCESS).map_err(|error| {
-        error!(%error, "the node stopped");
-        error.to_string().into()
-    })
+/// What a signal asks of a node.
+#[derive(Debug, Clone, Copy)]
+pub enum Request {
+    Stop,
+    /// Stop at once. The field is the exit code that a shell would report.
+    Abort(u8),
+    Reload,
 }
 
-/// Reloads the node's keys, certificates and rules on each signal. Never returns.
-async fn reload_on(
-    signals: &mut mpsc::Receiver<&'static str>,
-    node: &impl Supervised,
-) -> Infallible {
-    while let Some(signal) = signals.recv().await {
-        info!(
-            signal,
-            "reloading keys, secrets, certificates and rules; other settings require a restart"
-        );
-        node.reload();
+pub struct Requests {
+    hangup: Fuse<LocalBoxFuture<'static, ()>>,
+    reloads: mpsc::Receiver<&'static str>,
+    stops: mpsc::UnboundedReceiver<Signal>,
+    /// Only a second signal aborts, even if the node is already stopping for another reason. A
+    /// supervisor may stop a node that is being removed, and a logout sends SIGTERM after the hangup.
+    has_had_stop_signal: bool,
+}
+
+impl Requests {
+    /// Waits for the next signal, and logs it. It is cancel safe.
+    pub async fn next(&mut self) -> Request {
+        tokio::select! {
+            Some((signal, exit_code)) = self.stops.recv() => {
+                if std::mem::replace(&mut self.has_had_stop_signal, true) {
+                    warn!(signal, "exiting before the drain has finished");
+                    return Request::Abort(exit_code);
+                }
+                info!(signal, "draining; send a second signal to exit immediately");
+                Request::Stop
+            }
+            () = &mut self.hangup => {
+                info!("draining because the terminal was closed");
+                Request::Stop
+            }
+            Some(signal) = self.reloads.recv() => {
+                info!(signal,
+                    "reloading keys, secrets, certificates and rules; other settings require a restart");
+                Request::Reload
+            }
+        }
     }
-    std::future::pending().await
 }
 
 /// Prints the ready line with the bound addresses. They are printable ASCII, so `Debug` formatting
@@ -214,10 +174,10 @@ pub fn announce(ready: &Ready) {
 }
 
 /// Reports to systemd what the node is waiting for, and then that it is ready. Never returns.
-async fn notify_readiness(node: &impl Supervised) -> Infallible {
+pub async fn notify_readiness(why_not_ready: impl Fn() -> Option<String>) -> Infallible {
     let is_supervised = std::env::var_os("NOTIFY_SOCKET").is_some();
     let mut reported = None;
-    while is_supervised && let Some(reason) = node.why_not_ready() {
+    while is_supervised && let Some(reason) = why_not_ready() {
         if reported.as_ref() != Some(&reason) {
             notify_systemd(&format!("STATUS={reason}"));
             reported = Some(reason);
@@ -226,6 +186,10 @@ async fn notify_readiness(node: &impl Supervised) -> Infallible {
     }
     notify_systemd("READY=1\nSTATUS=ready");
     std::future::pending().await
+}
+
+pub fn notify_stopping() {
+    notify_systemd("STOPPING=1\nSTATUS=draining");
 }
 
 /// Sends a state update to systemd. Does nothing unless the service has `Type=notify`.

@@ -30,7 +30,10 @@ const NODE_COMMANDS: &[NodeCommand] = &[
 /// The effective command line, and the source of each of a node's settings.
 #[derive(Debug, Default)]
 pub struct Settings {
+    /// The words before any `--`.
     argv: Vec<OsString>,
+    /// The rest, starting with the `--`.
+    tail: Vec<OsString>,
     file: PathBuf,
     from_file: Vec<String>,
     /// Keys of the settings whose values were derived from the memory limit.
@@ -51,6 +54,9 @@ impl Settings {
     ) -> Result<(Cli, Self), Failure> {
         let mut settings = Self::default();
         settings.argv.extend(argv);
+        if let Some(index) = settings.argv.iter().position(|word| word == "--") {
+            settings.tail = settings.argv.split_off(index);
+        }
         let mut matches = settings.matches()?;
         let name = matches.subcommand_name();
         if let Some(command) = NODE_COMMANDS.iter().find(|it| Some(it.name) == name) {
@@ -88,7 +94,7 @@ impl Settings {
                 command = command.mut_subcommand(node.name, node.shorten_help);
             }
         }
-        let error = match command.try_get_matches_from(&self.argv) {
+        let error = match command.try_get_matches_from(self.argv.iter().chain(&self.tail)) {
             Ok(matches) => return Ok(matches),
             Err(error) => error,
         };
@@ -100,7 +106,10 @@ impl Settings {
         let argument = error.get(ContextKind::InvalidArg).map(ToString::to_string);
         let is_positional = argument.is_some_and(|argument| !argument.starts_with('-'));
         if is_positional && error.kind() == ErrorKind::UnknownArgument {
-            print_diagnostic("quote arguments that contain spaces: 'good morning'");
+            print_diagnostic(match self.argv.get(1) {
+                Some(name) if name == "proxy" => "put -- before your app's command",
+                _ => "quote arguments that contain spaces: 'good morning'",
+            });
         }
         std::process::exit(error.exit_code())
     }
@@ -241,8 +250,12 @@ impl Settings {
             .find_subcommand(self.command)
             .into_iter()
             .flat_map(Command::get_arguments);
-        let is_setting =
-            |arg: &&Arg| !matches!(arg.get_id().as_str(), "config" | "check" | "help_all");
+        let is_setting = |arg: &&Arg| {
+            !matches!(
+                arg.get_id().as_str(),
+                "config" | "check" | "help_all" | "command"
+            )
+        };
         arguments.filter(is_setting).cloned().collect()
     }
 

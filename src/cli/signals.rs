@@ -7,7 +7,7 @@ use tokio::sync::mpsc;
 
 /// A shutdown signal's name and exit code. By shell convention, the code is 128 plus the signal
 /// number.
-pub type Signal = (&'static str, i32);
+pub type Signal = (&'static str, u8);
 
 /// Starts listening for SIGINT and SIGTERM, or for Ctrl-C on platforms other than Unix.
 pub fn signals() -> mpsc::UnboundedReceiver<Signal> {

@@ -1,25 +1,22 @@
-//! Connections to this node's app, and its health check.
+//! Connections to this node's app.
 //!
 //! Connections are reused as far as [`reuse`](crate::rules::reuse) allows. A request is never
 //! repeated once any of it has been written, so one that crosses the app's close of an idle
 //! connection fails. The short idle timeout makes sure that we normally close first.
 
 use std::io::{self, ErrorKind};
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use hyper::header::{CONNECTION, HOST};
-use hyper::{Request, Uri};
 use ringpost_base::util::lock::locked;
 use tokio::net::lookup_host;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::config::AppAddress;
-use crate::error::full;
 use crate::rules::reuse::{Suspension, Usage};
 use crate::socket::{Socket, connect_tcp, connect_unix, is_exhaustion};
-use crate::upstream::{Pool, Upstream, discard};
+use crate::upstream::{Pool, Upstream};
 
 /// Timeout for connecting to the app, which only expires if its listen backlog is full.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -105,13 +102,19 @@ impl App {
     }
 
     /// Looks up the app's name again. If that fails, requests keep using the known addresses.
-    async fn resolve(&self) -> io::Result<()> {
-        if let AppAddress::Tcp(name) = &self.address {
-            let mut addresses: Vec<_> = lookup_host(name).await?.collect();
-            let mut resolved = locked(&self.resolved);
-            addresses.sort_by_key(|address| Some(address) != resolved.first());
-            *resolved = addresses.into();
-        }
+    pub async fn resolve(&self) -> io::Result<()> {
+        let mut addresses: Vec<SocketAddr> = match self.address {
+            AppAddress::Tcp(ref name) => lookup_host(name).await?.collect(),
+            // An app that listens on `localhost` may have picked either.
+            AppAddress::Loopback(port) => vec![
+                (Ipv4Addr::LOCALHOST, port).into(),
+                (Ipv6Addr::LOCALHOST, port).into(),
+            ],
+            AppAddress::Unix(_) => return Ok(()),
+        };
+        let mut resolved = locked(&self.resolved);
+        addresses.sort_by_key(|address| Some(address) != resolved.first());
+        *resolved = addresses.into();
         Ok(())
     }
 
@@ -132,30 +135,6 @@ impl App {
             };
             sleep_until(next.unwrap_or_else(|| Instant::now() + IDLE_TIMEOUT)).await;
         }
-    }
-
-    /// Checks the app once, on a new connection, and fails if it is not healthy.
-    pub async fn check(&self, path: Option<&Uri>) -> io::Result<()> {
-        self.resolve().await?;
-        let mut app = self.connect().await?;
-        let Some(path) = path else {
-            return Ok(());
-        };
-        let host = match &self.address {
-            AppAddress::Tcp(name) => name,
-            AppAddress::Unix(_) => "localhost",
-        };
-        let request = Request::get(path).header(HOST, host);
-        let request = request.header(CONNECTION, "close").body(full(""));
-        let response = app.send(request.map_err(io::Error::other)?).await;
-        let response = response.map_err(|error| io::Error::other(error.into_error()))?;
-        let status = response.status();
-        if !status.is_success() && !status.is_redirection() {
-            return Err(io::Error::other(format!("{path} returned {status}")));
-        }
-        // Hanging up on the body would make many apps log an error.
-        discard(response.into_body()).await;
-        Ok(())
     }
 
     /// Returns whether a connection failed because nothing is listening.

@@ -1,7 +1,7 @@
 //! This node's place in the cluster: what gossip reports, and whether the node may take keys.
 //!
 //! A node starts out of the ring. It enters once it has [joined](Cluster::join), a peer has reached
-//! it, and its app has passed a check.
+//! it, and its app is healthy.
 
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
@@ -10,36 +10,26 @@ use bytes::Bytes;
 use ringpost_base::id::{Generation, NodeId, Quoted};
 use ringpost_base::metrics::shared::SharedMetrics;
 use ringpost_base::util::lock::locked;
-use ringpost_cluster::membership::Input;
 use ringpost_cluster::membership::seeds::{FailedSeeds, SeedReply};
 use ringpost_cluster::ring::view::{MemberState, Standing, View};
-use ringpost_net::peer::{Candidate, Command, Host, PeerGate, Slowdown, metadata};
+use ringpost_net::peer::{Candidate, Host, PeerGate, Slowdown, metadata};
 use ringpost_net::runtime::log_throttle::LogThrottle;
 use ringpost_net::runtime::supervisor::propagate_panic;
 use ringpost_net::runtime::tasks::Tasks;
-use tokio::sync::{SetOnce, mpsc, watch};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
-use tokio_util::task::TaskTracker;
 use tonic::Status;
 use tracing::{info, warn};
 
-use crate::app::App;
-use crate::config::{AppAddress, ProxyConfig};
-use crate::error::with_sources;
+use crate::config::ProxyConfig;
 use crate::holder::Holder;
 use crate::metrics::Metrics;
 use crate::peers::{Call, Peers};
-use crate::rules::health::{Health, Refusals};
 use crate::rules::holds::{Ask, Holds};
 use crate::rules::joining::{Entry, Joining, Obstacle, is_early_successor, is_hidden_predecessor};
-use crate::rules::mode::AppState;
-use crate::rules::target::is_stopping;
-use crate::socket::is_exhaustion;
+use crate::traffic::Traffic;
 
 const JOIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// The pause between two checks of the app.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often to release the keys that are due to move, and to repeat unanswered questions.
 const HOLDS_TICK: Duration = Duration::from_millis(100);
 /// How long to wait for an answer, which can be 9 MB, before asking again.
@@ -54,20 +44,13 @@ pub struct Cluster {
     /// Gossip's own views, which can be ahead of that.
     gossip_views: OnceLock<watch::Receiver<Arc<View>>>,
     pub holder: Arc<Holder>,
-    /// Tracks what a stopping node waits for: client connections, requests and WebSockets.
-    pub in_progress: TaskTracker,
-    /// Set once a stopping node could no longer wait for a further request's response.
-    pub has_stopped_routing: SetOnce<()>,
+    pub traffic: Traffic,
     pub shared_metrics: Arc<SharedMetrics>,
     pub metrics: Arc<Metrics>,
     slowdown: Slowdown,
     failed_seeds: Mutex<FailedSeeds>,
     joining: Mutex<Joining>,
     started_at: Instant,
-    /// Set once the result of the app's first check is on its way to gossip.
-    has_checked_app: SetOnce<()>,
-    /// Why the app failed its last check, if it did.
-    app_error: Mutex<Option<String>>,
     /// The value of `--key`, in its canonical spelling.
     pub key_sources: String,
     key_mismatch_log: Mutex<LogThrottle>,
@@ -82,16 +65,13 @@ impl Cluster {
             views: watch::Sender::new(view),
             gossip_views: OnceLock::new(),
             holder: Holder::new(holds),
-            in_progress: TaskTracker::new(),
-            has_stopped_routing: SetOnce::new(),
+            traffic: Traffic::default(),
             shared_metrics: Arc::default(),
             metrics: Arc::default(),
             slowdown: Slowdown::default(),
             failed_seeds: Mutex::default(),
             joining: Mutex::new(Joining::new(&config.node.seeds)),
             started_at: Instant::now(),
-            has_checked_app: SetOnce::new(),
-            app_error: Mutex::default(),
             key_sources: key_sources.collect::<Vec<_>>().join(","),
             key_mismatch_log: Mutex::default(),
         }
@@ -167,10 +147,6 @@ impl Cluster {
         }
     }
 
-    pub fn app_error(&self) -> Option<String> {
-        locked(&self.app_error).clone()
-    }
-
     fn standing(&self) -> Standing {
         self.view().me().map_or(Standing::NONE, |me| me.standing)
     }
@@ -178,9 +154,7 @@ impl Cluster {
     /// Returns why this node cannot forward requests, or `None` if it can.
     pub fn why_not_ready(&self) -> Option<String> {
         let standing = self.standing();
-        if is_stopping(&self.view()) {
-            Some("the node is stopping".to_owned())
-        } else if !standing.is_serving {
+        if !standing.is_serving {
             let obstacle = self.decide_entry().err();
             Some(obstacle.map_or("the node is starting".to_owned(), |it| it.to_string()))
         } else {
@@ -194,10 +168,8 @@ impl Cluster {
             .with(|holds, _| joining.decide(now, holds.view(), holds.awaited()))
     }
 
-    /// Waits until this node may serve, and announces that it does.
-    pub async fn join(&self, config: &ProxyConfig, gossip: &mpsc::Sender<Command>) {
-        // Otherwise, a node that is ready could still report a healthy app as down.
-        self.has_checked_app.wait().await;
+    /// Waits until this node may serve.
+    pub async fn join(&self) {
         let node = &self.me;
         let mut log = LogThrottle::default();
         loop {
@@ -215,65 +187,14 @@ impl Cluster {
             }
             sleep(JOIN_POLL_INTERVAL).await;
         }
-        // Fails only if the node has stopped.
-        let _ = gossip.send(Command::Input(Input::Serve)).await;
+    }
+
+    /// Warns once a node without seeds has a peer.
+    pub async fn warn_without_seeds(&self, config: &ProxyConfig) {
         if config.node.seeds.is_empty() {
             self.until(|view| view.members.len() > 1).await;
-            warn!(%node, "this node has peers but no --seeds, so a restart would split their keys");
-        }
-    }
-
-    /// Checks the app and gossips its state. Never returns.
-    pub async fn watch_app(&self, config: &ProxyConfig, app: &App, gossip: &mpsc::Sender<Command>) {
-        let origin = Instant::now();
-        let (mut health, mut refusals) = (Health::default(), Refusals::default());
-        let mut announced = None;
-        let mut full_log = LogThrottle::default();
-        loop {
-            let started = origin.elapsed();
-            let result = timeout(CHECK_TIMEOUT, app.check(config.health_path.as_ref())).await;
-            let error = result.unwrap_or_else(|elapsed| Err(elapsed.into())).err();
-            // A node that is full has a working app. If it left the ring, its clients would fill
-            // the other nodes in turn.
-            let is_full =
-                announced == Some(AppState::Passing) && error.as_ref().is_some_and(is_exhaustion);
-            if is_full && full_log.allow().is_some() {
-                warn!(node = %self.me, error = error.as_ref().map(display),
-                    "out of local ports or file descriptors");
-            }
-            let was_refused = error.as_ref().is_some_and(|error| app.has_refused(error));
-            if refusals.record(was_refused, origin.elapsed()) {
-                let keys = self.holder.with(|holds, _| holds.release_all());
-                if keys > 0 {
-                    warn!(node = %self.me, keys,
-                        "moving all keys away, because the app refuses connections");
-                }
-            }
-            let reason = error
-                .as_ref()
-                .filter(|_| !is_full)
-                .map(|error| with_sources(error));
-            locked(&self.app_error).clone_from(&reason);
-            let state = health.record(error.is_none() || is_full, started, origin.elapsed());
-            if announced.replace(state) != Some(state) {
-                log_app_state(&self.me, &config.upstream, state, reason.as_deref());
-                // Fails only if the node has stopped.
-                let _ = gossip
-                    .send(Command::Input(Input::Advertise(state.into())))
-                    .await;
-                let _ = self.has_checked_app.set(());
-            }
-            sleep(CHECK_INTERVAL).await;
-        }
-    }
-}
-
-fn log_app_state(node: &NodeId, app: &AppAddress, state: AppState, reason: Option<&str>) {
-    match state {
-        AppState::Passing => info!(%node, %app, "the app is healthy"),
-        AppState::Failing => warn!(%node, %app, reason, "the app failed a check"),
-        AppState::Down => {
-            warn!(%node, %app, reason, "the app is down: new keys go to healthy apps, if there are any");
+            warn!(node = %self.me,
+                "this node has peers but no --seeds, so a restart would split their keys");
         }
     }
 }

@@ -1,5 +1,6 @@
 //! The settings of a proxy node: a few of its own, and those that every node has.
 
+use std::ffi::OsString;
 use std::fmt;
 use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::path::PathBuf;
@@ -7,49 +8,80 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
-use clap::Args;
+use clap::builder::BoolishValueParser;
+use clap::{ArgAction, Args};
 use hyper::Uri;
 use ringpost_base::config::address::dialable_host;
+use ringpost_base::config::values::duration_text;
 use ringpost_base::config::{ConfigError, NodeConfig, memory, parse_duration, parts};
 use ringpost_base::id::{NODE_ID_BYTES_MAX, NodeId};
 
 use crate::rules::holds::Timing;
 use crate::rules::key::{InvalidSource, KeySource};
+use crate::rules::lifecycle::Plan;
 
 /// How long startup waits for the seeds' names. A resolver that is down takes 10 s or more for each.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
+
+const HANDOFF_DELAY: Duration = Duration::from_secs(3);
+const STATELESS_REBALANCE: Duration = Duration::from_secs(120);
+const MOVING: &str = "Moving keys between running apps";
 
 /// The flags of `ringpost proxy`.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Your app")]
 pub struct ProxySettings {
-    /// Address of your app, which must speak HTTP/1.1 without TLS: HOST:PORT, or unix:PATH for a Unix
-    /// socket. Required
-    #[arg(long, env = "RINGPOST_UPSTREAM", value_name = "ADDRESS", value_parser = upstream,
-          required = false)]
-    upstream: AppAddress,
+    /// The command that runs your app, and its arguments. It must serve HTTP/1.1 without TLS on $PORT
+    #[arg(last = true, value_name = "COMMAND")]
+    command: Vec<OsString>,
 
     /// Where to find a request's key: query:NAME, header:NAME, cookie:NAME, or path:N for the Nth
     /// path segment. If you give several, the first that is present wins. Required
     #[arg(long, env = "RINGPOST_KEY", value_name = "SOURCE,...", value_parser = key_sources)]
     key: Vec<KeySources>,
 
-    /// Path that your app answers with 2xx or 3xx while it is healthy. Default: none (the app only
-    /// has to accept connections)
+    /// Address of your app: HOST:PORT, or unix:PATH for a Unix socket. Without a command, the node is
+    /// a sidecar, and needs --handoff-delay or --stateless. Default: a free port on loopback
+    #[arg(long, env = "RINGPOST_UPSTREAM", value_name = "ADDRESS", value_parser = upstream)]
+    upstream: Option<AppAddress>,
+
+    /// Path that your app answers with 2xx or 3xx while it is healthy. Default: none (any response
+    /// to any request will do)
     #[arg(long, env = "RINGPOST_HEALTH_PATH", value_name = "PATH", value_parser = health_path)]
     health_path: Option<Uri>,
 
-    /// Time between a key's last connection on one instance and its first on the next. Your app must
-    /// save and unload the key within it. Default: 3s
-    #[arg(long, env = "RINGPOST_HANDOFF_DELAY", value_name = "TIME", value_parser = handoff_delay,
-          default_value = "3s", hide_default_value = true)]
-    handoff_delay: Duration,
+    /// Pass WebSockets that have no key to the local app, rather than reject them. Default: false
+    #[arg(long, env = "RINGPOST_ALLOW_KEYLESS", value_name = "BOOL",
+          value_parser = BoolishValueParser::new(), action = ArgAction::Set, num_args = 0..=1,
+          require_equals = true, default_value = "false", default_missing_value = "true",
+          hide_default_value = true, hide_possible_values = true)]
+    allow_keyless: bool,
 
-    /// Time within which keys that are in use move to a new node, or "never" if your app cannot save
-    /// and unload them. They move during its second half. Default: 2m
+    /// How long a stopping node waits for its keys' connections to end by themselves, before it
+    /// closes them. Default: 0s
+    #[arg(long, env = "RINGPOST_DRAIN_TIMEOUT", value_name = "TIME", value_parser = duration,
+          default_value = "0s", hide_default_value = true)]
+    drain_timeout: Duration,
+
+    /// Declares that your app saves and unloads a key within this time of its last connection. A
+    /// stopping node waits this long before it sends SIGTERM. Default: not declared, and 3s
+    #[arg(long, env = "RINGPOST_HANDOFF_DELAY", value_name = "TIME", value_parser = duration,
+          help_heading = MOVING)]
+    handoff_delay: Option<Duration>,
+
+    /// Declares that your app keeps nothing for a key but its sockets. Implies no handoff delay,
+    /// --rebalance 2m and --allow-keyless. Default: false
+    #[arg(long, env = "RINGPOST_STATELESS", value_name = "BOOL",
+          value_parser = BoolishValueParser::new(), action = ArgAction::Set, num_args = 0..=1,
+          require_equals = true, default_value = "false", default_missing_value = "true",
+          hide_default_value = true, hide_possible_values = true, help_heading = MOVING)]
+    stateless: bool,
+
+    /// Time within which keys that are in use move to a new node, during its second half. Needs one
+    /// of the declarations above. Default: never
     #[arg(long, env = "RINGPOST_REBALANCE", value_name = "TIME|never", value_parser = rebalance,
-          default_value = "2m", hide_default_value = true)]
-    rebalance: Rebalance,
+          help_heading = MOVING)]
+    rebalance: Option<Rebalance>,
 
     /// Unique name of this node in the cluster. Default: HOST-PORT of its peer address
     #[arg(long, env = "RINGPOST_ID", value_name = "NAME", value_parser = NodeId::new,
@@ -81,7 +113,7 @@ fn up_to_a_day(text: &str) -> Option<Duration> {
     time.filter(|time| *time <= Duration::from_hours(24))
 }
 
-fn handoff_delay(text: &str) -> Result<Duration, &'static str> {
+fn duration(text: &str) -> Result<Duration, &'static str> {
     up_to_a_day(text).ok_or("it must be a duration of at most 24h, such as 500ms or 3s")
 }
 
@@ -96,13 +128,34 @@ fn rebalance(text: &str) -> Result<Rebalance, &'static str> {
 pub enum AppAddress {
     /// `host:port`.
     Tcp(String),
+    /// A port that the node has chosen for its command.
+    Loopback(u16),
     Unix(PathBuf),
+}
+
+impl AppAddress {
+    /// Returns the `Host` of the node's own requests.
+    pub fn host(&self) -> String {
+        match self {
+            Self::Tcp(_) | Self::Loopback(_) => self.to_string(),
+            Self::Unix(_) => "localhost".to_owned(),
+        }
+    }
+
+    pub fn port(&self) -> Option<u16> {
+        match self {
+            Self::Tcp(address) => address.rsplit(':').next()?.parse().ok(),
+            Self::Loopback(port) => Some(*port),
+            Self::Unix(_) => None,
+        }
+    }
 }
 
 impl fmt::Display for AppAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Tcp(address) => f.write_str(address),
+            Self::Loopback(port) => write!(f, "127.0.0.1:{port}"),
             Self::Unix(path) => write!(f, "unix:{}", path.display()),
         }
     }
@@ -131,32 +184,93 @@ fn health_path(text: &str) -> Result<Uri, &'static str> {
 /// The configuration of a proxy node.
 #[derive(Debug, Clone)]
 pub struct ProxyConfig {
-    pub upstream: AppAddress,
+    /// Empty for a sidecar.
+    pub command: Vec<OsString>,
+    pub upstream: Option<AppAddress>,
     pub keys: Vec<KeySource>,
     pub health_path: Option<Uri>,
+    pub allows_keyless: bool,
+    pub drain_timeout: Duration,
     pub timing: Timing,
     /// The value of `--id`. [`Self::node_id`] returns the ID that the node uses.
     id: Option<NodeId>,
     pub node: NodeConfig,
 }
 
-impl From<ProxySettings> for ProxyConfig {
-    fn from(args: ProxySettings) -> Self {
-        Self {
+impl TryFrom<ProxySettings> for ProxyConfig {
+    type Error = ConfigError;
+
+    /// Fails unless the settings say how to know that the app has let go of a key.
+    fn try_from(args: ProxySettings) -> Result<Self, ConfigError> {
+        const CHOICES: &str = "--handoff-delay 3s if it saves and unloads a key within that time \
+            of its last connection, or --stateless if it keeps nothing for a key but its sockets";
+        let is_declared = args.stateless || args.handoff_delay.is_some();
+        let (delay, rebalance) = if args.stateless {
+            (Duration::ZERO, Some(STATELESS_REBALANCE))
+        } else {
+            (HANDOFF_DELAY, None)
+        };
+        let rebalance = args.rebalance.map_or(rebalance, |it| it.0);
+        match &args.upstream {
+            _ if !args.command.is_empty() => {}
+            None => {
+                let reason = "it is required without a command; to have the node run your app, \
+                              add its command, as in `-- node server.js`";
+                return Err(ConfigError::new("upstream", "", reason));
+            }
+            Some(upstream) if !is_declared => {
+                let reason = format!(
+                    "a node that does not run the app cannot see when it has saved. Either add \
+                     its command, as in `-- node server.js`, or describe it with {CHOICES}"
+                );
+                return Err(ConfigError::new("upstream", upstream, reason));
+            }
+            Some(_) => {}
+        }
+        if let Some(period) = rebalance.filter(|_| !is_declared) {
+            let reason = format!(
+                "keys can move between running apps only if you describe the app with {CHOICES}"
+            );
+            return Err(ConfigError::new("rebalance", duration_text(period), reason));
+        }
+        if let Some(delay) = args.handoff_delay.filter(|_| args.stateless) {
+            let reason = "a --stateless app has nothing to save; set only one of the two";
+            return Err(ConfigError::new(
+                "handoff-delay",
+                duration_text(delay),
+                reason,
+            ));
+        }
+        Ok(Self {
+            timing: Timing {
+                handoff_delay: args.handoff_delay.unwrap_or(delay),
+                rebalance,
+                awaits_exit: !args.command.is_empty() && !args.stateless,
+            },
+            command: args.command,
             upstream: args.upstream,
             keys: args.key.into_iter().flat_map(|sources| sources.0).collect(),
             health_path: args.health_path,
-            timing: Timing {
-                handoff_delay: args.handoff_delay,
-                rebalance: args.rebalance.0,
-            },
+            allows_keyless: args.allow_keyless || args.stateless,
+            drain_timeout: args.drain_timeout,
             id: args.id,
             node: args.shared,
-        }
+        })
     }
 }
 
 impl ProxyConfig {
+    pub fn runs_app(&self) -> bool {
+        !self.command.is_empty()
+    }
+
+    pub(crate) fn plan(&self) -> Plan {
+        Plan {
+            runs_app: self.runs_app(),
+            drain_timeout: self.drain_timeout,
+        }
+    }
+
     /// Returns the defaults for a memory limit of `limit` bytes, as pairs of TOML key and value.
     pub fn defaults_within(limit: u64) -> Vec<(&'static str, u64)> {
         vec![("max_connections", memory::connections_within(limit))]
@@ -165,10 +279,10 @@ impl ProxyConfig {
     /// Validates the settings, without reading any files.
     pub(crate) fn check(&self) -> Result<(), ConfigError> {
         self.node.check()?;
-        let upstream = self
-            .upstream
-            .to_string()
-            .replace("localhost:", "127.0.0.1:");
+        let Some(given) = &self.upstream else {
+            return Ok(());
+        };
+        let upstream = given.to_string().replace("localhost:", "127.0.0.1:");
         let is_own = |own: &SocketAddr| {
             upstream.parse().is_ok_and(|upstream: SocketAddr| {
                 let is_covered = own.ip().is_unspecified() && upstream.ip().is_loopback();
@@ -177,11 +291,7 @@ impl ProxyConfig {
         };
         if self.node.listeners().iter().any(|(_, own)| is_own(own)) {
             let reason = "this node listens there itself; the app needs a port of its own";
-            return Err(ConfigError::new(
-                "upstream",
-                self.upstream.to_string(),
-                reason,
-            ));
+            return Err(ConfigError::new("upstream", given, reason));
         }
         Ok(())
     }

@@ -35,10 +35,11 @@ use crate::forward::{Forwarder, Reply};
 use crate::rules::headers::{
     CLOSE, EventSource, KEY, encode_key, wants_event_stream, wants_websocket,
 };
+use crate::rules::lifecycle::GRACE;
 use crate::rules::reuse::{Origin, Usage};
-use crate::rules::target::{Key, is_stopping, owner};
+use crate::rules::target::{Key, owner};
 use crate::socket::{BUFFER_BYTES, Lent, Socket};
-use crate::tunnel::{GRACE, Tunnel, Upgraded};
+use crate::tunnel::{Tunnel, Upgraded};
 
 /// How long a connection may wait for a further request. nginx has the same default.
 const KEEP_ALIVE: Duration = Duration::from_secs(75);
@@ -218,7 +219,7 @@ pub async fn serve(
     let io = TokioIo::new(Lent(&socket));
     let mut connection = policy.builder().serve_connection(io, service);
 
-    let mut stopping = pin!(node.cluster.until(is_stopping).fuse());
+    let mut stopping = pin!(node.cluster.traffic.closed_at.wait().fuse());
     let mut first_deadline = pin!(OptionFuture::from(policy.deadline.map(sleep_until)).fuse());
     let is_intact = loop {
         tokio::select! {
@@ -240,7 +241,7 @@ pub async fn serve(
             }
             // hyper would add `Connection: close` to a 101, which some clients reject. A handshake
             // ends the connection soon anyway, or else the node's exit does.
-            () = &mut stopping, if policy.closes_on_stop => if !is_handshake.load(Relaxed) {
+            _ = &mut stopping, if policy.closes_on_stop => if !is_handshake.load(Relaxed) {
                 std::pin::Pin::new(&mut connection).graceful_shutdown();
             },
             () = sleep(CHECK_INTERVAL) => {

@@ -23,6 +23,9 @@ pub type Body = BoxBody<Bytes, hyper::Error>;
 pub enum Error {
     #[error("{0}")]
     BadRequest(&'static str),
+    /// It would open its room on whichever instance it arrived at. The field is `--key`.
+    #[error("the WebSocket has no key at {0} (--key); if it needs none, set --allow-keyless")]
+    Keyless(String),
     #[error("the request's body is malformed or incomplete; the app may have seen its start")]
     BadBody,
     #[error("the request's head exceeds --max-header-bytes, or has too many lines")]
@@ -99,7 +102,7 @@ impl From<Limit> for Error {
 impl Error {
     pub fn status(&self) -> StatusCode {
         match self {
-            Self::BadRequest(_) | Self::BadBody => StatusCode::BAD_REQUEST,
+            Self::BadRequest(_) | Self::Keyless(_) | Self::BadBody => StatusCode::BAD_REQUEST,
             Self::HeadTooLarge => StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
             Self::Unauthorized => StatusCode::UNAUTHORIZED,
             Self::Forbidden(_) => StatusCode::FORBIDDEN,

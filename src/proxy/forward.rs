@@ -31,12 +31,15 @@ use crate::cluster::Cluster;
 use crate::config::ProxyConfig;
 use crate::error::{Body, Cause, Error, full, owning, with_sources};
 use crate::error_log::{ErrorLog, Summary};
+use crate::health::AppHealth;
 use crate::holder::Hold;
-use crate::lease::Lease;
+use crate::lease::{Destination, Lease};
 use crate::peers::{Call, Offer, Peers};
 use crate::rules::headers::{
-    CLOSE, EventSource, accepts_event_stream, has_event_stream, is_last_message, prepare_response,
+    CLOSE, EventSource, has_event_stream, is_last_message, prepare_response,
 };
+use crate::rules::holds::{Kind, Outcome};
+use crate::rules::lifecycle::{GRACE, Lifecycle, Phase};
 use crate::rules::reuse::{Reuse, Usage, has_body};
 use crate::rules::search::Search;
 use crate::rules::target::{Key, Refusal, Target, any_members, is_gone, is_in_ring};
@@ -51,7 +54,9 @@ const SETTLE_TIMEOUT: Duration = Duration::from_millis(100);
 pub struct Forwarder {
     pub config: ProxyConfig,
     pub cluster: Arc<Cluster>,
+    pub lifecycle: Mutex<Lifecycle>,
     pub app: App,
+    pub health: AppHealth,
     pub peers: Arc<Peers>,
     pub capacity: Arc<Capacity>,
     pub errors: ErrorLog,
@@ -82,6 +87,19 @@ impl From<Response<Body>> for Reply {
 }
 
 impl Forwarder {
+    /// Returns why this node should get no clients, or `None` if it is ready.
+    pub fn why_not_ready(&self) -> Option<String> {
+        let phase = locked(&self.lifecycle).phase();
+        match phase {
+            Phase::Joining | Phase::Serving => {
+                let waits_for_app = phase == Phase::Serving && self.config.runs_app();
+                let starting = self.health.why_starting().filter(|_| waits_for_app);
+                starting.or_else(|| self.cluster.why_not_ready())
+            }
+            Phase::Draining(_) | Phase::Left => Some("the node is stopping".to_owned()),
+        }
+    }
+
     /// Finds a route for a request with this key, or for one without a key.
     pub async fn route(&self, key: Option<Key>, usage: Usage) -> Result<Route, Error> {
         self.search(|view, node, referrer| async move {
@@ -129,8 +147,8 @@ impl Forwarder {
         let started = Instant::now();
         let mut search = Search::new(&self.cluster.me, self.config.timing.handoff_delay);
         // This lasts until the request has a lease, so a stopping node sees no gap.
-        let _in_progress = self.cluster.in_progress.token();
-        let stopped = &self.cluster.has_stopped_routing;
+        let _in_progress = self.cluster.traffic.all.token();
+        let stopped = &self.cluster.traffic.has_stopped_routing;
         let mut pause = None;
         // Why the last round ended.
         let mut cause = None;
@@ -169,24 +187,28 @@ impl Forwarder {
         Err(Error::Unavailable(cause.unwrap_or_else(silent)))
     }
 
-    /// Waits for this long, or until the ring changes.
+    /// Waits for this long, or until the view changes.
     async fn pause(&self, search: &mut Search, pause: Duration) {
         let view = self.cluster.view();
-        let has_changed = |new: &View| !Arc::ptr_eq(&new.ring, &view.ring);
+        let has_changed = |new: &View| !std::ptr::eq(new, &raw const *view);
         if timeout(pause, self.cluster.until(has_changed))
             .await
             .is_ok()
         {
-            search.on_ring_change();
+            search.on_view_change();
         }
     }
 
     /// Offers a request to one member, which may be this node.
     pub async fn offer(&self, member: &Member, offer: Offer) -> Result<Route, Refusal> {
         let usage = offer.usage;
+        let is_closed = self.cluster.traffic.closed_at.initialized();
+        if is_closed && usage == Usage::Stream {
+            return Err(Refusal::Full("it is stopping".to_owned()));
+        }
         if member.id != self.cluster.me {
             let slot = self.reserve(usage, Some(&member.id))?;
-            let lease = Lease::new(&self.cluster, Some(member.into()), None, slot);
+            let lease = Lease::new(&self.cluster, Destination::Peer(member.into()), slot);
             // A local request should not pay for the size of this future.
             let upstream = Box::pin(self.call(member, &Call::Offer(offer))).await?;
             return Ok(Route {
@@ -197,8 +219,14 @@ impl Forwarder {
         }
         // This node's app is the last resort of a request without a key, even outside the ring.
         let hold = match offer.target {
-            Target::Any => None,
-            _ => self.admit(&offer)?,
+            Target::Any if !is_closed => None,
+            _ => self.admit(&offer).map_err(|refusal| match refusal {
+                // If the app itself is waiting for this request, it would never exit.
+                Refusal::Releasing(_) if self.cluster.holder.with(|it, _| it.awaits_exit()) => {
+                    Refusal::Full("it is stopping, and keeps the key until it exits".to_owned())
+                }
+                refusal => refusal,
+            })?,
         };
         self.connect(hold, usage).await
     }
@@ -228,9 +256,14 @@ impl Forwarder {
 
     fn admit(&self, offer: &Offer) -> Result<Option<Hold>, Refusal> {
         let (holder, me) = (&self.cluster.holder, &self.cluster.me);
+        let kind = match offer.usage {
+            Usage::Stream => Kind::Stream,
+            Usage::Request(_) => Kind::Exchange,
+        };
         match &offer.target {
-            Target::Key(key) => holder.accept(*key, offer.referrer.as_ref()).map(Some),
+            Target::Key(key) => holder.accept(*key, offer.referrer.as_ref(), kind).map(Some),
             Target::Node(id) if id != me => Err(is_down()),
+            _ if self.cluster.traffic.closed_at.initialized() => Err(Refusal::OutOfRing),
             Target::Node(_) if holder.count() > 0 => Ok(None),
             _ if is_in_ring(&self.cluster.view(), me) => Ok(None),
             _ => Err(Refusal::OutOfRing),
@@ -238,8 +271,13 @@ impl Forwarder {
     }
 
     async fn connect(&self, hold: Option<Hold>, usage: Usage) -> Result<Route, Refusal> {
-        let lease = Lease::new(&self.cluster, None, hold, self.reserve(usage, None)?);
-        match self.app.connection(usage).await {
+        let keyless = || Destination::Keyless {
+            _counted: self.cluster.traffic.keyless.token(),
+        };
+        let destination = hold.map_or_else(keyless, Destination::Held);
+        let lease = Lease::new(&self.cluster, destination, self.reserve(usage, None)?);
+        let connection = self.app.connection(usage).await;
+        match connection.inspect_err(|_| self.health.record_failure()) {
             Ok(upstream) => Ok(Route {
                 upstream,
                 lease,
@@ -269,10 +307,11 @@ impl Forwarder {
         summary: &Summary,
         reset: &CancellationToken,
     ) -> Result<Reply, Error> {
+        // Unless the app says otherwise, it may have loaded the key.
+        route.lease.record(Outcome::Served);
         let (lease, counts) = (&route.lease, &self.cluster.metrics.counts);
         let (method, headers) = (request.method(), request.headers());
         let is_handshake = headers.contains_key(UPGRADE);
-        let accepts_events = accepts_event_stream(headers);
         let event_source = EventSource::of(method, headers);
         let reuse = if route.upstream.is_single_use {
             Reuse::Nobody
@@ -284,7 +323,7 @@ impl Forwarder {
         if let Some(unsent) = &unsent {
             request = request.map(|body| owning(body, Arc::clone(unsent)));
         }
-        if lease.peer.is_some() {
+        if lease.peer().is_some() {
             counts.forwarded.inc();
         } else {
             counts.requests.inc();
@@ -293,7 +332,7 @@ impl Forwarder {
                 request.headers_mut().entry(CONNECTION).or_insert(CLOSE);
             }
         }
-        lease.hold.iter().for_each(Hold::mark_used);
+        let may_end_anywhere = event_source.is_some();
         let mut response = tokio::select! {
             biased;
             () = lease.overdue(event_source.is_some()) => {
@@ -307,8 +346,15 @@ impl Forwarder {
             }
             response = self.transmit(&mut route.upstream, lease, request) => response?,
         };
+        if lease.peer().is_none() {
+            self.health.record_answer();
+        }
+        if response.status().is_client_error() {
+            route.lease.record(Outcome::Rejected);
+        }
+        let lease = &route.lease;
         let is_early = unsent.is_some_and(|it| Arc::strong_count(&it) > 1);
-        let reuse = match lease.peer {
+        let reuse = match lease.peer() {
             Some(_) if is_early => Reuse::Nobody,
             // Both ends of a connection between nodes are ours, so `keep` lets anyone use it.
             Some(_) => Reuse::SameAddress,
@@ -329,7 +375,8 @@ impl Forwarder {
                     // The rest of the request may never be read, and hyper would close silently.
                     head.headers.insert(CONNECTION, CLOSE);
                 }
-                let is_event_stream = accepts_events && has_event_stream(&head);
+                // A client repeats only a GET, and would take any other cut stream for a whole one.
+                let is_event_stream = may_end_anywhere && has_event_stream(&head);
                 let body = self.stream(route, reuse, body, is_event_stream, summary, reset);
                 Response::from_parts(head, body).into()
             }
@@ -350,7 +397,7 @@ impl Forwarder {
     ) -> Result<Response<Incoming>, Error> {
         let mut result = upstream.send(request).await;
         if let Err(error) = &mut result
-            && lease.peer.is_none()
+            && lease.peer().is_none()
             && let Some(request) = error.take_message()
         {
             let retry = async {
@@ -366,7 +413,7 @@ impl Forwarder {
 
     /// Returns the node whose app a lease leads to.
     pub fn destination<'a>(&'a self, lease: &'a Lease) -> &'a NodeId {
-        let peer = lease.peer.as_ref().map(|peer| &peer.node);
+        let peer = lease.peer().map(|peer| &peer.node);
         peer.unwrap_or(&self.cluster.me)
     }
 
@@ -383,9 +430,10 @@ impl Forwarder {
         {
             return Error::BadBody;
         }
-        let other_end = if lease.peer.is_some() {
+        let other_end = if lease.peer().is_some() {
             "it"
         } else {
+            self.health.record_failure();
             "its app"
         };
         let error = with_sources(error);
@@ -407,7 +455,7 @@ impl Forwarder {
         let first = body.frame().now_or_never().flatten();
         let is_complete = body.is_end_stream() && !matches!(first, Some(Err(_)));
         if is_complete && route.upstream.is_ready() {
-            self.keep(route.upstream, route.lease.peer, route.usage, reuse);
+            self.keep(route.upstream, route.lease.peer(), route.usage, reuse);
             let data = first.and_then(|frame| frame.ok()?.into_data().ok());
             return full(data.unwrap_or_default());
         }
@@ -426,7 +474,7 @@ impl Forwarder {
                 lease,
                 usage,
             } = route;
-            if lease.peer.is_none() && !is_complete {
+            if lease.peer().is_none() && !is_complete {
                 upstream.acknowledge_partial_response().await;
             }
             tokio::select! {
@@ -442,7 +490,7 @@ impl Forwarder {
                     // Otherwise, the client may have caused the close, by leaving.
                     && (ready.is_ok() || is_complete)
                 {
-                    this.keep(upstream, lease.peer, usage, reuse);
+                    this.keep(upstream, lease.peer(), usage, reuse);
                 },
             }
         });
@@ -460,10 +508,10 @@ impl Forwarder {
     }
 
     /// Keeps a connection whose exchange is complete, if it may be reused.
-    fn keep(&self, mut upstream: Upstream, peer: Option<PeerId>, usage: Usage, reuse: Reuse) {
+    fn keep(&self, mut upstream: Upstream, peer: Option<&PeerId>, usage: Usage, reuse: Reuse) {
         match (peer, usage, reuse) {
             (_, _, Reuse::Nobody) | (_, Usage::Stream, _) => {}
-            (Some(peer), ..) => self.peers.keep(peer, upstream),
+            (Some(peer), ..) => self.peers.keep(peer.clone(), upstream),
             (None, Usage::Request(origin), Reuse::SameAddress) => {
                 // A connection that has carried a body stays with its origin.
                 upstream.reserved_for.get_or_insert(origin.any_connection());
@@ -478,21 +526,33 @@ impl Forwarder {
 
     /// Relays a WebSocket until it ends, or until its lease is revoked.
     pub async fn relay(&self, tunnel: &mut Tunnel, lease: &mut Lease) {
+        let traffic = &self.cluster.traffic;
         self.cluster.metrics.counts.websockets.replace(0, 1);
+        if lease.peer().is_some() {
+            traffic.record_forwarded_websocket();
+        }
         // Box the endings, so that their timers take no memory while the tunnel is open.
         let relaying = async {
             tunnel.relay().await;
             Box::pin(tunnel.finish()).await;
         };
+        let revoked = async {
+            let deadline = lease.revoked().await;
+            if lease.peer().is_none() || !traffic.closed_at.initialized() {
+                return deadline;
+            }
+            Box::pin(traffic.until_forwarded_may_close()).await;
+            Instant::now() + GRACE
+        };
         let deadline = tokio::select! {
             () = relaying => None,
-            deadline = lease.revoked() => Some(deadline),
+            deadline = revoked => Some(deadline),
         };
         if let Some(deadline) = deadline {
             self.cluster.metrics.counts.moved.inc();
-            let hold = lease.hold.take();
-            let is_release = hold.is_some();
-            Box::pin(tunnel.close(deadline, hold)).await;
+            let destination = std::mem::replace(&mut lease.destination, Destination::Closed);
+            let is_release = matches!(destination, Destination::Held(_));
+            Box::pin(tunnel.close(deadline, Some(destination))).await;
             if is_release
                 && tunnel.is_server_behind()
                 && let Some(count) = locked(&self.slow_app_log).allow()

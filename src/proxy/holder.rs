@@ -4,7 +4,6 @@
 //! each other.
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -13,7 +12,7 @@ use ringpost_base::util::lock::locked;
 use tokio::sync::{Notify, SetOnce};
 use tokio::time::Instant;
 
-use crate::rules::holds::Holds;
+use crate::rules::holds::{Holds, Kind, Outcome};
 use crate::rules::target::{Key, Refusal};
 
 pub struct Holder {
@@ -27,6 +26,15 @@ struct State {
     holds: Holds,
     /// When each key with requests in progress was released.
     releases: HashMap<Key, Arc<SetOnce<Instant>>>,
+}
+
+impl State {
+    fn signal_releases(&mut self) {
+        for key in self.holds.take_released() {
+            // A key is released only once.
+            let _ = self.releases[&key].set(Instant::now());
+        }
+    }
 }
 
 impl Holder {
@@ -43,10 +51,7 @@ impl Holder {
     pub fn with<R>(&self, f: impl FnOnce(&mut Holds, Duration) -> R) -> R {
         let state = &mut *locked(&self.state);
         let result = f(&mut state.holds, self.origin.elapsed());
-        for key in state.holds.take_released() {
-            // A key is released only once.
-            let _ = state.releases[&key].set(Instant::now());
-        }
+        state.signal_releases();
         result
     }
 
@@ -57,15 +62,23 @@ impl Holder {
     }
 
     /// See [`Holds::accept`].
-    pub fn accept(self: &Arc<Self>, key: Key, referrer: Option<&NodeId>) -> Result<Hold, Refusal> {
+    pub fn accept(
+        self: &Arc<Self>,
+        key: Key,
+        referrer: Option<&NodeId>,
+        kind: Kind,
+    ) -> Result<Hold, Refusal> {
         let state = &mut *locked(&self.state);
-        let accepted = state.holds.accept(self.origin.elapsed(), key, referrer);
+        let accepted = state
+            .holds
+            .accept(self.origin.elapsed(), key, referrer, kind);
         accepted.inspect_err(|refusal| self.on_refusal(refusal))?;
         Ok(Hold {
             holder: Arc::clone(self),
             key,
             released_at: Arc::clone(state.releases.entry(key).or_default()),
-            has_reached_app: AtomicBool::new(false),
+            kind,
+            outcome: Outcome::Unseen,
         })
     }
 
@@ -85,14 +98,8 @@ pub struct Hold {
     holder: Arc<Holder>,
     key: Key,
     pub released_at: Arc<SetOnce<Instant>>,
-    has_reached_app: AtomicBool,
-}
-
-impl Hold {
-    /// Records that the request is being sent to the app.
-    pub fn mark_used(&self) {
-        self.has_reached_app.store(true, Ordering::Relaxed);
-    }
+    kind: Kind,
+    pub outcome: Outcome,
 }
 
 impl Drop for Hold {
@@ -101,9 +108,10 @@ impl Drop for Hold {
         let Ok(mut state) = self.holder.state.lock() else {
             return;
         };
-        let (now, was_used) = (self.holder.origin.elapsed(), self.has_reached_app.get_mut());
-        if state.holds.finish(now, self.key, *was_used) {
+        let now = self.holder.origin.elapsed();
+        if state.holds.finish(now, self.key, self.kind, self.outcome) {
             state.releases.remove(&self.key);
         }
+        state.signal_releases();
     }
 }

@@ -2,24 +2,35 @@
 
 use std::sync::{Arc, OnceLock};
 
-use ringpost_cluster::ring::view::{PeerId, View};
+use ringpost_cluster::ring::view::PeerId;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use crate::capacity::Slot;
 use crate::cluster::Cluster;
 use crate::holder::Hold;
-use crate::rules::target::{is_gone, is_stopping};
-use crate::tunnel::GRACE;
+use crate::rules::holds::Outcome;
+use crate::rules::lifecycle::GRACE;
+use crate::rules::target::is_gone;
+
+/// Where a connection leads.
+pub enum Destination {
+    Peer(PeerId),
+    /// To this node's app, with a key.
+    Held(Hold),
+    /// To this node's app, without one.
+    Keyless {
+        _counted: TaskTrackerToken,
+    },
+    /// To this node's app, whose side of it is over.
+    Closed,
+}
 
 /// The right to use a connection. Only a key's holder revokes it because of the key. Any other node
 /// does so only when it stops, or when the node that the connection leads to is down.
 pub struct Lease {
     cluster: Arc<Cluster>,
-    /// The node that the connection leads to, or `None` for this node's app.
-    pub peer: Option<PeerId>,
-    /// Set if the connection leads to this node's app, and has a key.
-    pub hold: Option<Hold>,
+    pub destination: Destination,
     /// When a lease without a hold was first seen to be revoked.
     revoked_at: OnceLock<Instant>,
     /// Set for a stream.
@@ -28,32 +39,42 @@ pub struct Lease {
 }
 
 impl Lease {
-    pub fn new(
-        cluster: &Arc<Cluster>,
-        peer: Option<PeerId>,
-        hold: Option<Hold>,
-        slot: Option<Slot>,
-    ) -> Self {
+    pub fn new(cluster: &Arc<Cluster>, destination: Destination, slot: Option<Slot>) -> Self {
         Self {
             cluster: Arc::clone(cluster),
-            peer,
-            hold,
+            destination,
             revoked_at: OnceLock::new(),
             _slot: slot,
-            _in_progress: cluster.in_progress.token(),
+            _in_progress: cluster.traffic.all.token(),
+        }
+    }
+
+    /// Returns the node that the connection leads to, or `None` for this node's app.
+    pub fn peer(&self) -> Option<&PeerId> {
+        match &self.destination {
+            Destination::Peer(peer) => Some(peer),
+            _ => None,
+        }
+    }
+
+    /// Records what the app has made of the request, as far as is known.
+    pub fn record(&mut self, outcome: Outcome) {
+        if let Destination::Held(hold) = &mut self.destination {
+            hold.outcome = outcome;
         }
     }
 
     /// Completes once the connection must be closed, which may be the case already. Returns the
     /// deadline for closing it gracefully.
     pub async fn revoked(&self) -> Instant {
-        if let Some(hold) = &self.hold {
-            return *hold.released_at.wait().await + GRACE;
-        }
-        if self.revoked_at.get().is_none() {
-            let is_lost = |view: &View| self.peer.as_ref().is_some_and(|it| is_gone(view, it));
-            let is_revoked = |view: &View| is_stopping(view) || is_lost(view);
-            self.cluster.until(is_revoked).await;
+        let closed = self.cluster.traffic.closed_at.wait();
+        match &self.destination {
+            Destination::Held(hold) => return *hold.released_at.wait().await + GRACE,
+            Destination::Peer(peer) => tokio::select! {
+                _ = closed => {}
+                () = self.cluster.until(|view| is_gone(view, peer)) => {}
+            },
+            Destination::Keyless { .. } | Destination::Closed => drop(closed.await),
         }
         *self.revoked_at.get_or_init(Instant::now) + GRACE
     }
@@ -69,18 +90,22 @@ impl Lease {
 
     /// Explains a revocation to the operator.
     pub fn why_revoked(&self) -> &'static str {
-        if is_stopping(&self.cluster.view()) {
+        if self.cluster.traffic.closed_at.initialized() {
             "this node is stopping, and the app did not respond in time"
-        } else if self.hold.is_some() {
+        } else if self.peer().is_none() {
             "it released the key, and its app did not respond in time"
         } else {
             "it was declared down before it responded"
         }
     }
 
-    /// Returns whether the lease is holding up a release beyond the grace period.
+    /// Returns whether the lease is holding up a release or a stop beyond the grace period.
     pub fn delays_release(&self) -> bool {
-        let released_at = self.hold.as_ref().and_then(|hold| hold.released_at.get());
-        released_at.is_some_and(|at| at.elapsed() >= GRACE)
+        let revoked_at = match &self.destination {
+            Destination::Held(hold) => hold.released_at.get(),
+            Destination::Keyless { .. } => self.cluster.traffic.closed_at.get(),
+            Destination::Peer(_) | Destination::Closed => None,
+        };
+        revoked_at.is_some_and(|at| at.elapsed() >= GRACE)
     }
 }

@@ -1,6 +1,6 @@
 //! `ringpost proxy`, which puts an existing HTTP or WebSocket server, the *app*, on the ring.
 //!
-//! One node runs beside each instance of the app. Every request with the same *key*, such as a user
+//! One node runs each instance of the app, or sits beside it as a *sidecar*. Every request with the same *key*, such as a user
 //! or a room, reaches the same instance, whichever node it arrives at:
 //!
 //! ```text
@@ -18,14 +18,15 @@
 //!
 //! 1. [`rules`] makes every decision, without I/O. Start with [`rules::target`], which is the ring,
 //!    and [`rules::holds`].
-//! 2. `cluster` joins the cluster, checks the app, and passes each view to the `holder`.
+//! 2. `cluster` joins the cluster, and passes each view to the `holder`. `health` checks the app.
 //! 3. `ports` accepts requests from clients, from the app, and from other nodes.
 //! 4. `forward` takes a request to its target. It arrives on a `downstream` connection, and leaves
 //!    on an `upstream` one, to the `app` or to one of the `peers`. A `lease` says for how long, and
 //!    `capacity` whether there is room.
 //! 5. `tunnel` relays a WebSocket once the app has accepted it.
 //! 6. `error_log` and [`metrics`] tell the operator what went wrong.
-//! 7. `node` starts all of this, and stops it.
+//! 7. `node` starts all of this. The `driver` takes it through its lifecycle, in which it starts and
+//!    ends the app's [`command`], and waits for the `traffic`.
 
 #![allow(
     missing_docs,
@@ -37,11 +38,14 @@
 mod app;
 mod capacity;
 mod cluster;
+pub mod command;
 mod config;
 mod downstream;
+mod driver;
 mod error;
 mod error_log;
 mod forward;
+mod health;
 mod holder;
 mod lease;
 pub mod metrics;
@@ -50,8 +54,9 @@ mod peers;
 mod ports;
 pub mod rules;
 mod socket;
+mod traffic;
 mod tunnel;
 mod upstream;
 
 pub use self::config::{ProxyConfig, ProxySettings};
-pub use self::node::{ProxyNode, StartError};
+pub use self::node::{ProxyNode, StartError, StopError};

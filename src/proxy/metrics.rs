@@ -14,7 +14,7 @@ readings! {
         counter forwarded: Counter,
         /// Total number of WebSocket upgrades from clients that had no key.
         counter keyless_upgrades: Counter,
-        /// Total number of WebSockets that this node closed with 1012.
+        /// Total number of WebSockets that this node closed, because of a move or a stop.
         counter moved: Counter,
         /// Total number of keys that this node, as their owner, found on two instances.
         counter split_keys: Counter,
@@ -40,6 +40,8 @@ readings! {
         gauge proxy_app_up: bool,
         /// Number of keys that this node holds, including idle ones.
         gauge proxy_holds: usize,
+        /// Total number of idle keys that this node forgot, because it held a million.
+        counter proxy_dropped_holds: u64,
         /// Total number of log lines dropped because standard error was blocked or closed.
         counter log_lines_dropped: u64,
     }

@@ -4,17 +4,17 @@
 //! of their own, so that load does not make a healthy node look dead.
 
 use std::io;
+use std::net::TcpListener;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use ringpost_base::config::{ConfigError, NodeConfig};
 use ringpost_base::error::RunError;
 use ringpost_base::id::{Generation, NodeId};
-use ringpost_cluster::membership::Input;
+use ringpost_base::util::lock::locked;
 use ringpost_cluster::ring::view::{Member, Standing};
 use ringpost_net::credentials::{self, ApiKeys, Files, PeerTls, Reloadable, ServerTls};
 use ringpost_net::listen::addresses::{BindError, BoundSocket, Ready};
-use ringpost_net::peer::{self, Command, GossipDriver, PeerGate};
+use ringpost_net::peer::{self, GossipDriver, PeerGate};
 use ringpost_net::runtime::clock::{Clock as _, SystemClock};
 use ringpost_net::runtime::controls::ProcessControls;
 use ringpost_net::runtime::local_ports;
@@ -22,31 +22,26 @@ use ringpost_net::runtime::process::open_files_max;
 use ringpost_net::runtime::supervisor::Supervisor;
 use ringpost_net::runtime::tasks::Tasks;
 use ringpost_net::runtime::threads::Threads;
+use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use crate::app::App;
 use crate::capacity::Capacity;
 use crate::cluster::Cluster;
+use crate::command::link::Report;
+use crate::command::{self, CommandError};
 use crate::config::{AppAddress, ProxyConfig};
+use crate::driver::Driver;
 use crate::error_log::ErrorLog;
 use crate::forward::Forwarder;
+use crate::health::AppHealth;
 use crate::peers::Peers;
 use crate::ports::admin::AdminPort;
-use crate::ports::client::ClientPort;
 use crate::ports::listener::{Listener, Port};
 use crate::ports::peer::PeerPort;
+use crate::rules::lifecycle::{Event, Lifecycle};
 use crate::rules::mode::{AppState, MODE, POLICY};
-use crate::rules::target::is_stopping;
-use crate::tunnel::GRACE;
-
-/// How long a stopping node keeps routing requests, in addition to the handoff delay: the grace
-/// period of its releases, and time to find the keys' next holders.
-const DRAIN_ROUTING_TIMEOUT: Duration = GRACE.saturating_add(Duration::from_millis(500));
-/// How long it waits for their responses, also from its start and in addition to the delay.
-const DRAIN_TIMEOUT: Duration = GRACE.saturating_mul(2);
-const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Why a node could not start. No threads or tasks are left running.
 #[derive(Debug, thiserror::Error)]
@@ -55,8 +50,19 @@ pub enum StartError {
     Config(#[from] ConfigError),
     #[error(transparent)]
     Bind(#[from] BindError),
-    #[error("cannot start the node's threads: {0}")]
-    Threads(#[from] io::Error),
+    #[error(transparent)]
+    System(#[from] io::Error),
+}
+
+/// Why a node stopped without an exit code from its app.
+#[derive(Debug, thiserror::Error)]
+pub enum StopError {
+    /// The app is not running, and the node has left.
+    #[error(transparent)]
+    Command(#[from] CommandError),
+    /// The node has stopped as if it had crashed, and its app may still be running.
+    #[error(transparent)]
+    Failed(#[from] RunError),
 }
 
 /// A running proxy node. Dropping it stops it immediately.
@@ -65,11 +71,10 @@ pub struct ProxyNode {
     ready: Ready,
     forwarder: Arc<Forwarder>,
     supervisor: Arc<Supervisor>,
-    gossip: mpsc::Sender<Command>,
     /// Set if another process has taken this node's ID.
     replaced: watch::Receiver<Option<RunError>>,
-    /// Closes the client port.
-    stop_accepting: CancellationToken,
+    /// `None` once the node is running.
+    driver: Mutex<Option<Driver>>,
     reloads: watch::Sender<()>,
 }
 
@@ -83,21 +88,36 @@ impl ProxyNode {
         Trust::load(&id, &config.node).map(|_| id)
     }
 
-    /// Starts a node. When this returns, it is listening, but may not have joined its cluster.
+    /// Opens the peer port, which may outlive a node.
+    pub fn bind_peer_port(config: &ProxyConfig) -> Result<TcpListener, StartError> {
+        let socket = BoundSocket::new("peer-listen", config.node.peer_listen)?;
+        Ok(socket.listen(&Handle::current())?.into_std()?)
+    }
+
+    /// Starts a node. When this returns, it is listening, but does nothing else until [`Self::run`].
     pub fn start(
         config: ProxyConfig,
+        peer_port: &TcpListener,
         controls: impl ProcessControls + 'static,
     ) -> Result<Self, StartError> {
-        config.check()?;
         let clients = BoundSocket::new("listen", config.node.listen)?;
-        let peers = BoundSocket::new("peer-listen", config.node.peer_listen)?;
         let admin = BoundSocket::new("admin-listen", config.node.admin_listen)?;
-        let id = config.node_id(peers.address);
+        let (peer_address, admin_address) = (peer_port.local_addr()?, admin.address);
+        let id = config.node_id(peer_address);
+        let (upstream, reserved_port) = if let Some(upstream) = &config.upstream {
+            (upstream.clone(), None)
+        } else {
+            let socket = command::reserve_port()?;
+            (
+                AppAddress::Loopback(socket.local_addr()?.port()),
+                Some(socket),
+            )
+        };
         let ready = Ready::new(
             id.clone(),
             &config.node,
             clients.address,
-            peers.address,
+            peer_address,
             admin.address,
         );
         let trust = Trust::load(&id, &config.node)?;
@@ -105,7 +125,10 @@ impl ProxyNode {
         let network = Threads::start("ringpost-net", config.node.network_threads(), &halt)?;
         let control = Threads::start("ringpost-gossip", 1, &halt)?;
         let clients = clients.listen(&network.handle)?;
-        let peers = peers.listen(&network.handle)?;
+        let peers = {
+            let _guard = network.handle.enter();
+            tokio::net::TcpListener::from_std(peer_port.try_clone()?)?
+        };
         let admin = admin.listen(&network.handle)?;
 
         let generation = Generation(SystemClock.unix_ms());
@@ -125,15 +148,17 @@ impl ProxyNode {
             Arc::clone(&cluster) as _,
         );
         let gate = Arc::new(gate);
-        let driver = GossipDriver::new(membership, config.node.seeds.clone(), Arc::clone(&gate));
+        let gossip = GossipDriver::new(membership, config.node.seeds.clone(), Arc::clone(&gate));
         let metrics = Arc::clone(&cluster.shared_metrics);
         let supervisor = Arc::new(Supervisor::new(id.clone(), metrics, halt));
         let tasks = Tasks::supervised(&supervisor);
-        let app_needs_ports = matches!(config.upstream, AppAddress::Tcp(_));
+        let app_needs_ports = upstream.port().is_some();
         let capacity = Capacity::new(open_files_max(), local_ports::count(), app_needs_ports);
         let forwarder = Arc::new(Forwarder {
             errors: ErrorLog::new(id, Arc::clone(&cluster.metrics)),
-            app: App::new(config.upstream.clone(), capacity.spare),
+            lifecycle: Lifecycle::new(config.plan()).into(),
+            health: AppHealth::new(upstream.clone()),
+            app: App::new(upstream, capacity.spare),
             capacity,
             config,
             cluster,
@@ -143,25 +168,34 @@ impl ProxyNode {
             tasks: tasks.clone(),
         });
         let [on_network, on_control] = [&network, &control].map(|threads| threads.handle.clone());
+        let (commands, stop_accepting) = (gossip.commands.clone(), tasks.stop.child_token());
+        let driver = Driver {
+            node: Arc::clone(&forwarder),
+            gossip: commands.clone(),
+            control: on_control.clone(),
+            admin: admin_address,
+            reserved_port,
+            stop_accepting: stop_accepting.clone(),
+            stop_checking: tasks.stop.child_token(),
+        };
         let node = Self {
             _threads: [control, network],
             ready,
             forwarder: Arc::clone(&forwarder),
             supervisor,
-            gossip: driver.commands.clone(),
-            replaced: driver.ended.subscribe(),
-            stop_accepting: tasks.stop.child_token(),
+            replaced: gossip.ended.subscribe(),
+            driver: Some(driver).into(),
             reloads: watch::Sender::default(),
         };
         {
             let _guard = on_control.enter();
-            node.spawn_background(driver, trust.files);
+            node.spawn_background(gossip, trust.files);
         }
 
         let _guard = on_network.enter();
         let server = peer::Server {
             gate,
-            commands: node.gossip.clone(),
+            commands,
             gossip: on_control,
             services: Arc::new(PeerPort(Arc::clone(&forwarder))),
             tasks: tasks.clone(),
@@ -177,11 +211,8 @@ impl ProxyNode {
         });
         let listener = Listener::new(Arc::clone(&forwarder), port, trust.admin_tls);
         tasks.spawn_essential("admin listener", listener.run(admin, tasks.stop.clone()));
-        let listener = Listener::new(forwarder, Port::Client(ClientPort::default()), trust.tls);
-        tasks.spawn_essential(
-            "client listener",
-            listener.run(clients, node.stop_accepting.clone()),
-        );
+        let listener = Listener::new(forwarder, Port::Client, trust.tls);
+        tasks.spawn_essential("client listener", listener.run(clients, stop_accepting));
         let Ready {
             id,
             url,
@@ -200,7 +231,7 @@ impl ProxyNode {
             tracing::warn!(node = %self.ready.id, %error, "a certificate will not be accepted");
         }
         let views = driver.views.subscribe();
-        let (gossip, reloads) = (self.gossip.clone(), self.reloads.subscribe());
+        let reloads = self.reloads.subscribe();
         let tasks = &self.forwarder.tasks;
         tasks.spawn_essential("gossip", driver.run());
         tasks.spawn_essential("background", async move {
@@ -213,8 +244,7 @@ impl ProxyNode {
             } = &*forwarder;
             tokio::join!(
                 cluster.follow(views),
-                cluster.watch_app(config, app, &gossip),
-                cluster.join(config, &gossip),
+                cluster.warn_without_seeds(config),
                 app.expire(),
                 peers.expire(),
                 files.follow(&cluster.shared_metrics, reloads, async |_| {}),
@@ -228,7 +258,7 @@ impl ProxyNode {
 
     /// Returns the reason that `/readyz` gives, or `None` if the node is ready.
     pub fn why_not_ready(&self) -> Option<String> {
-        self.forwarder.cluster.why_not_ready()
+        self.forwarder.why_not_ready()
     }
 
     /// Reloads the key, secret and certificate files now, rather than at the next periodic check.
@@ -236,65 +266,28 @@ impl ProxyNode {
         self.reloads.send_replace(());
     }
 
-    /// Waits until the node stops. Returns an error unless that is the end of [`Self::drain`].
-    pub async fn wait(&self) -> Result<(), RunError> {
-        let mut replaced = self.replaced.clone();
-        tokio::select! {
-            Ok(error) = replaced.wait_for(Option::is_some) => error.clone().map_or(Ok(()), Err),
-            () = self.forwarder.tasks.stop.cancelled() => {
-                self.supervisor.failure().cloned().map_or(Ok(()), Err)
+    /// Joins the cluster, runs the app, and stops as `events` demand. Returns the app's exit code,
+    /// or 0 if the node has run none. `reports` are for the keeper.
+    pub async fn run(
+        &self,
+        events: &mut mpsc::UnboundedReceiver<Event>,
+        reports: &watch::Sender<Report>,
+    ) -> Result<u8, StopError> {
+        let driver = locked(&self.driver).take().expect("a node runs once");
+        let (mut replaced, stop) = (self.replaced.clone(), &self.forwarder.tasks.stop);
+        let outcome = tokio::select! {
+            outcome = driver.run(events, reports) => outcome.map_err(Into::into),
+            Ok(error) = replaced.wait_for(Option::is_some) => {
+                reports.send_modify(|report| report.is_stopping = true);
+                Err(error.clone().expect("it is set").into())
             }
-        }
-    }
-
-    /// Leaves the ring, releases every key, leaves the cluster, and stops the node.
-    pub async fn drain(&self) {
-        let Forwarder {
-            config,
-            cluster,
-            tasks,
-            ..
-        } = &*self.forwarder;
-        // Fails only if the node has stopped.
-        let announce = async |input| drop(self.gossip.send(Command::Input(input)).await);
-        self.stop_accepting.cancel();
-        let keys = cluster.holder.count();
-        tracing::info!(node = %self.ready.id, keys, "moving all keys away, because the node is stopping");
-        // The resulting view is also what releases the keys, and closes all other connections.
-        announce(Input::Drain {
-            is_leaving: false,
-            restarts: false,
-        })
-        .await;
-        cluster.in_progress.close();
-        let released = async || {
-            while cluster.holder.count() > 0 {
-                sleep(DRAIN_POLL_INTERVAL).await;
+            () = stop.cancelled() => {
+                Err(self.supervisor.failure().expect("only a failure halts it").clone().into())
             }
         };
-        let releasing = async {
-            cluster.until(is_stopping).await;
-            let delay_end = Instant::now() + config.timing.handoff_delay;
-            // Requests for this node's own keys, such as its app's deliveries, outlast their holds.
-            let idle = async {
-                released().await;
-                cluster.in_progress.wait().await;
-            };
-            let _ = timeout_at(delay_end + DRAIN_ROUTING_TIMEOUT, idle).await;
-            let _ = cluster.has_stopped_routing.set(());
-            let _ = timeout_at(delay_end + DRAIN_TIMEOUT, cluster.in_progress.wait()).await;
-            // Leaving voids the holds, so no timeout may cut this short. Each release is bounded.
-            released().await;
-        };
-        tokio::select! {
-            () = releasing => {}
-            // The node has failed, or has been replaced.
-            _ = self.wait() => {}
-        }
-        announce(Input::Leave).await;
-        sleep(peer::FINAL_PACKETS_DELAY).await;
-        tasks.stop.cancel();
+        stop.cancel();
         tracing::info!(node = %self.ready.id, "stopped");
+        outcome
     }
 }
 

@@ -14,10 +14,9 @@ use tokio::io::{AsyncRead as _, AsyncWrite as _, ReadBuf};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::rules::frames::{Frames, close_frame};
+use crate::rules::lifecycle::GRACE;
 use crate::socket::{BUFFER_BYTES, Socket};
 
-/// How long a connection has to finish once its key is released, or once one side has ended it.
-pub const GRACE: Duration = Duration::from_secs(5);
 /// The size of a read for a socket that has yet to take [`WARM_UP_BYTES`]. It bounds what a client
 /// that never reads can make us keep.
 const FIRST_READ_BYTES: usize = 16 * 1024;
@@ -92,7 +91,7 @@ impl Tunnel {
         let _ = timeout(GRACE, poll_fn(|cx| self.poll(false, cx))).await;
     }
 
-    /// Sends Close 1012 to both sides, each after its current frame. If they have not both closed
+    /// Sends a Close frame to both sides, each after its current frame. If they have not both closed
     /// by `deadline`, or one breaks off its frame, dropping the tunnel resets them.
     ///
     /// Drops `hold` as soon as the server's side is over, which a sleeping client does not delay.
@@ -335,7 +334,7 @@ mod tests {
         };
         let ((), to_app, to_browser) =
             tokio::join!(tunnel.close(started + GRACE, None::<()>), app, browser);
-        assert_eq!(to_browser, b"\x81\x04abcd\x88\x02\x03\xf4");
+        assert_eq!(to_browser, b"\x81\x04abcd\x88\x02\x03\xe9");
         assert_eq!(to_app, close_frame(Some(to_app[2..6].try_into().unwrap())));
         assert!(started.elapsed().is_zero());
     }

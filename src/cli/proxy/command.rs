@@ -8,10 +8,12 @@ use crate::cli::node_command::NodeCommand;
 
 /// Put your own HTTP or WebSocket server on the ring.
 ///
-/// Run one node beside each instance of your app. All requests with the same key, such as a user or
-/// a room, reach the same instance, whichever node they arrive at. When a key moves, its
-/// WebSockets are closed with 1012, and the old instance gets --handoff-delay to save it before the
-/// new one sees a request.
+/// Run each instance of your app as the command of a node. All requests with the same key, such as a
+/// user or a room, reach the same instance, whichever node they arrive at. A key moves only once its
+/// old instance has let go of it, which by default means that the app has exited.
+///
+/// The app gets the port to listen on in PORT, and the node's admin URL in RINGPOST_ADMIN_URL. It
+/// must have a single worker, and save on SIGTERM as it would alone.
 ///
 /// Your app can send a request to any key's instance through /v1/keys/KEY/PATH on the admin port,
 /// and to all instances through /v1/all/PATH.
@@ -19,26 +21,29 @@ use crate::cli::node_command::NodeCommand;
 /// Logs go to standard error. Once the node is listening, it prints its bound addresses to standard
 /// output as one line of JSON: {"ready":true,"id":…,"url":…,"peer":…,"admin":…}.
 ///
-/// SIGTERM or SIGINT takes the node out of the ring and hands off its keys, which takes
-/// --handoff-delay and at most 10 seconds more. Keep the app running until the node has exited. A
-/// second signal stops it immediately. SIGHUP reloads keys and certificates.
+/// SIGTERM or SIGINT takes the node out of the ring. After --drain-timeout, it closes its WebSockets
+/// with 1001, waits for --handoff-delay, sends SIGTERM to the app, and exits when the app has. A
+/// second signal kills the app. SIGHUP reloads keys and certificates.
+// Backticks would appear verbatim in the help output.
+#[allow(clippy::doc_markdown)]
 #[derive(Debug, Args)]
 #[command(
     allow_negative_numbers = true,
     after_help = "\
-Every flag can also be set with an environment variable (RINGPOST_UPSTREAM) or with a key in the
---config file (upstream), where lists are arrays.
+Every flag can also be set with an environment variable (RINGPOST_DRAIN_TIMEOUT) or with a key in
+the --config file (drain_timeout), where lists are arrays.
 
 Examples:
-  # Run two nodes on one machine, for instances of an app on ports 3001 and 3002
+  # Run two instances of an app on one machine
   S=127.0.0.1:7101,127.0.0.1:7102
-  ringpost proxy --upstream 127.0.0.1:3001 --key query:user --seeds $S &
-  ringpost proxy --upstream 127.0.0.1:3002 --key query:user --seeds $S --listen 127.0.0.1:7002 \\
-                 --peer-listen 127.0.0.1:7102 --admin-listen 127.0.0.1:7202 &
+  ringpost proxy --key query:user --seeds $S -- node server.js &
+  ringpost proxy --key query:user --seeds $S --listen 127.0.0.1:7002 \\
+                 --peer-listen 127.0.0.1:7102 --admin-listen 127.0.0.1:7202 -- node server.js &
   ringpost status
   ringpost locate --node http://127.0.0.1:7201 alice
 
-Exit codes: 0 after a drain, 1 if the node fails, 2 if the configuration is invalid."
+Exit codes: the app's, or 0 if it died of the node's SIGTERM; 1 if the node fails; 2 if the
+configuration is invalid."
 )]
 #[command(mut_args(without_backticks))]
 pub struct ProxyArgs {
@@ -51,13 +56,7 @@ pub struct ProxyArgs {
 
 pub const NODE_COMMAND: NodeCommand = NodeCommand {
     name: "proxy",
-    required: &[
-        (
-            "upstream",
-            "give your app's address, such as 127.0.0.1:3000",
-        ),
-        ("key", "say where a request has its key, such as query:user"),
-    ],
+    required: &[("key", "say where a request has its key, such as query:user")],
     full_help: "ringpost proxy --help",
     shorten_help: std::convert::identity,
     defaults_within: ProxyConfig::defaults_within,
@@ -66,4 +65,4 @@ pub const NODE_COMMAND: NodeCommand = NodeCommand {
 /// For `ringpost --help`.
 pub const EXAMPLES: &str =
     "  # Put your own WebSocket server on the ring, keyed by the ?user= parameter
-  ringpost proxy --upstream 127.0.0.1:3000 --key query:user";
+  ringpost proxy --key query:user -- node server.js";

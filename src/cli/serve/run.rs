@@ -1,13 +1,18 @@
 //! `ringpost serve`: validates the configuration, and runs a node.
 
-use ringpost::config::ConfigError;
+use std::pin::pin;
+use std::process::ExitCode;
+
+use ringpost::config::{Config, ConfigError};
 use ringpost::{Node, Ready, RunError};
+use tracing::{error, info};
 
 use super::access;
 use super::args::ServeArgs;
 use crate::cli::controls::Controls;
 use crate::cli::outcome::{CommandResult, rejected};
-use crate::cli::process::{self, Signals, Supervised};
+use crate::cli::output::flush_log;
+use crate::cli::process::{self, Request, Requests, Signals};
 use crate::cli::settings::Settings;
 
 /// Validates the configuration and, unless `--check` is set, runs the node until it exits.
@@ -46,27 +51,73 @@ pub async fn run(
         node.offer_controls(Controls::new(settings, log));
         announce(node.ready());
     };
-    process::supervise(Node::start(config), signals, on_start).await
+    supervise(config, signals.listen(), on_start).await
 }
 
-impl Supervised for Node {
-    fn why_not_ready(&self) -> Option<String> {
-        self.why_not_ready().map(str::to_owned)
+/// Starts a node, and runs it until it fails or has drained. `on_start` is called once it is
+/// listening.
+async fn supervise(
+    config: Config,
+    mut requests: Requests,
+    on_start: impl FnOnce(&Node),
+) -> CommandResult {
+    let mut starting = pin!(Node::start(config));
+    let mut is_reload_due = false;
+    let started = loop {
+        tokio::select! {
+            started = &mut starting => break started,
+            request = requests.next() => match request {
+                Request::Reload => is_reload_due = true,
+                Request::Stop | Request::Abort(_) => return Ok(ExitCode::SUCCESS),
+            },
+        }
+    };
+    let node = started.map_err(|error| format!("the node cannot start: {error}"))?;
+    on_start(&node);
+    if is_reload_due {
+        node.reload();
     }
+    let why_not_ready = || node.why_not_ready().map(str::to_owned);
+    tokio::select! {
+        result = node.wait() => return to_command_result(result),
+        _ = next_stop(&mut requests, &node) => {}
+        () = node.dismissed() => info!("draining because an operator is removing this node"),
+        never = process::notify_readiness(why_not_ready) => match never {},
+    }
+    process::notify_stopping();
+    let aborted = async {
+        loop {
+            if let Request::Abort(exit_code) = next_stop(&mut requests, &node).await {
+                return exit_code;
+            }
+        }
+    };
+    tokio::select! {
+        () = node.drain() => match node.wait().await {
+            // A replacement process with the same ID may start during the drain.
+            Err(RunError::Replaced { .. }) => Ok(ExitCode::SUCCESS),
+            result => to_command_result(result),
+        },
+        exit_code = aborted => {
+            flush_log();
+            std::process::exit(exit_code.into())
+        }
+    }
+}
 
-    fn reload(&self) {
-        self.reload();
+/// Reloads the node's keys, certificates and rules on request, until it is asked to stop.
+async fn next_stop(requests: &mut Requests, node: &Node) -> Request {
+    loop {
+        match requests.next().await {
+            Request::Reload => node.reload(),
+            stop => return stop,
+        }
     }
+}
 
-    async fn dismissed(&self) {
-        self.dismissed().await;
-    }
-
-    async fn drain(&self) {
-        self.drain().await;
-    }
-
-    async fn wait(&self) -> Result<(), RunError> {
-        self.wait().await
-    }
+fn to_command_result(result: Result<(), RunError>) -> CommandResult {
+    result.map(|()| ExitCode::SUCCESS).map_err(|error| {
+        error!(%error, "the node stopped");
+        error.to_string().into()
+    })
 }

@@ -166,7 +166,7 @@ async fn broadcast(
     }
     let view = node.cluster.view();
     // A starting node may know only some of the members, and would skip the rest silently.
-    let has_stopped = node.cluster.has_stopped_routing.initialized();
+    let has_stopped = node.cluster.traffic.has_stopped_routing.initialized();
     if node.cluster.is_starting() || view.ring.is_empty() || has_stopped {
         return Err(status::not_serving(node));
     }

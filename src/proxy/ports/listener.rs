@@ -21,7 +21,6 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use super::admin::AdminPort;
-use super::client::ClientPort;
 use crate::capacity;
 use crate::downstream::{self, Exchange, Handler, Policy};
 use crate::error::{Cause, Error, owning};
@@ -35,7 +34,7 @@ use crate::socket::configure_client;
 pub const HEADERS_MAX: usize = 100;
 
 pub enum Port {
-    Client(ClientPort),
+    Client,
     Admin(AdminPort),
 }
 
@@ -98,7 +97,7 @@ impl Listener {
     }
 
     fn is_for_clients(&self) -> bool {
-        matches!(self.port, Port::Client(_))
+        matches!(self.port, Port::Client)
     }
 
     /// Counts a connection or request that exceeds a limit, and returns its error.
@@ -129,7 +128,7 @@ impl Listener {
         };
         let counters = &self.node.cluster.shared_metrics;
         let stream = tls.accept(tcp).await.inspect_err(|_| match self.port {
-            Port::Client(_) => counters.tls_errors.inc(),
+            Port::Client => counters.tls_errors.inc(),
             Port::Admin(_) => counters.admin_tls_errors.inc(),
         })?;
         Ok(tls::Socket::Right(Box::new(stream.into())))
@@ -225,7 +224,7 @@ impl Connection {
         };
         let _in_progress = policy
             .closes_on_stop
-            .then(|| node.cluster.in_progress.token());
+            .then(|| node.cluster.traffic.all.token());
         match timeout_at(deadline, self.listener.handshake(tcp)).await {
             Ok(Ok(socket)) => {
                 self.sender.has_tls = matches!(socket, tls::Socket::Right(_));
@@ -287,12 +286,12 @@ impl Handler for Connection {
                 ));
             }
             let mut reply = match port {
-                Port::Client(port) => {
+                Port::Client => {
                     let origin = Origin {
                         address: Some(client.to_canonical()),
                         connection: Some(self.id),
                     };
-                    port.handle(node, request, sender, origin, exchange).await
+                    super::client::handle(node, request, sender, origin, exchange).await
                 }
                 Port::Admin(port) => {
                     port.authorize(node, &request, sender)?;

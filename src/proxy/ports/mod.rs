@@ -7,7 +7,7 @@
 //! [`listener`] accepts and limits the connections of the first two.
 
 pub mod admin;
-pub mod client;
+mod client;
 pub mod listener;
 pub mod peer;
 mod status;

@@ -8,6 +8,7 @@ use futures_util::future::join_all;
 use hyper::{HeaderMap, Response, StatusCode, Uri};
 use ringpost_base::id::NodeId;
 use ringpost_base::metrics::exposition::{self, Exposition};
+use ringpost_base::util::lock::locked;
 use ringpost_cluster::ring::view::{Member, MemberState, View};
 use ringpost_net::peer::Host as _;
 use ringpost_net::runtime::log_queue::dropped_lines;
@@ -58,8 +59,8 @@ pub fn report(node: &Forwarder, survey: &Survey) -> Report {
         holds: node.cluster.holder.count(),
         key: node.cluster.key_sources.clone(),
         digest: node.cluster.view().ring.digest.to_string(),
-        not_ready: node.cluster.why_not_ready(),
-        app_error: node.cluster.app_error(),
+        not_ready: node.why_not_ready(),
+        app_error: node.health.error(),
         full: node.capacity.why_full(),
         log_filter: filter.and_then(|filter| node.controls.set_log_filter(filter)),
     }
@@ -88,14 +89,17 @@ async fn survey<'a>(
 
 /// Responds to `/healthz` or `/readyz`, which need neither an API key nor TLS.
 pub fn probe(node: &Forwarder, path: &str) -> Option<Response<Body>> {
-    match path {
-        "/healthz" => Some(text(StatusCode::OK, "ok\n")),
-        "/readyz" => Some(match node.cluster.why_not_ready() {
-            None => text(StatusCode::OK, "ready\n"),
-            Some(reason) => text(StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
-        }),
-        _ => None,
-    }
+    let (problem, ok) = match path {
+        // A stopping app answers nothing while it saves, and must not be restarted for that.
+        "/healthz" if locked(&node.lifecycle).is_stopping() => (None, "ok\n"),
+        "/healthz" => (node.health.why_dead(), "ok\n"),
+        "/readyz" => (node.why_not_ready(), "ready\n"),
+        _ => return None,
+    };
+    Some(match problem {
+        None => text(StatusCode::OK, ok),
+        Some(reason) => text(StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
+    })
 }
 
 /// `/v1/cluster`: this node's view of the members, and what each says about itself.
@@ -137,7 +141,7 @@ pub async fn cluster(node: &Forwarder) -> Response<Body> {
         })
     };
     let members = view.members.iter().map(describe).collect::<Value>();
-    let (not_ready, holds) = (node.cluster.why_not_ready(), node.cluster.holder.count());
+    let (not_ready, holds) = (node.why_not_ready(), node.cluster.holder.count());
     let seeds = node.cluster.failed_seeds();
     let failed_seeds = seeds.list();
     let failed_seeds =
@@ -229,7 +233,7 @@ pub async fn locate(node: &Forwarder, uri: &Uri) -> Result<Response<Body>, Error
 
 /// Returns the error of a node that knows no ring.
 pub fn not_serving(node: &Forwarder) -> Error {
-    let reason = node.cluster.why_not_ready().unwrap_or_default();
+    let reason = node.why_not_ready().unwrap_or_default();
     Error::Unavailable(Cause::new(&node.cluster.me, reason))
 }
 
@@ -241,11 +245,12 @@ pub async fn metrics(node: &Forwarder) -> Response<Body> {
     let mut all = Exposition::new();
     cluster.shared_metrics.expose(&mut all);
     let readings = ProxyReadings {
-        ready: cluster.why_not_ready().is_none(),
+        ready: node.why_not_ready().is_none(),
         proxy_in_ring: is_in_ring(&view, &view.me),
         proxy_ring_members: view.ring.nodes.len(),
         proxy_app_up: view.me().is_some_and(|me| me.metadata.is_fit),
         proxy_holds: holds,
+        proxy_dropped_holds: cluster.holder.with(|holds, _| holds.dropped()),
         log_lines_dropped: dropped_lines(),
     };
     let connections_max = node.config.node.connections.connections_max;

@@ -6,8 +6,10 @@ const OPCODE_BITS: u8 = 0x0f;
 const OPCODE_CLOSE: u8 = 0x08;
 const FINAL_BIT: u8 = 0x80;
 const MASK_BIT: u8 = 0x80;
-/// "Service Restart", which tells a client to reconnect.
-const CLOSE_CODE: u16 = 1012;
+/// What a client gets from a server that restarts. Some clients never reconnect after 1012.
+const GOING_AWAY: u16 = 1001;
+/// Lets the app tell our close from that of a client that has left.
+const SERVICE_RESTART: u16 = 1012;
 
 /// The position in a stream of frames.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
@@ -71,10 +73,10 @@ impl Frames {
     }
 }
 
-/// Encodes a Close frame with code 1012. A frame to a server needs a masking key.
+/// Encodes our Close frame: for a server if there is a masking key, and otherwise for a client.
 pub fn close_frame(key: Option<[u8; 4]>) -> Vec<u8> {
     let first = FINAL_BIT | OPCODE_CLOSE;
-    let [high, low] = CLOSE_CODE.to_be_bytes();
+    let [high, low] = key.map_or(GOING_AWAY, |_| SERVICE_RESTART).to_be_bytes();
     match key {
         None => vec![first, 2, high, low],
         Some(key) => [

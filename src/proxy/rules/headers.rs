@@ -148,12 +148,7 @@ pub fn wants_websocket(headers: &HeaderMap) -> bool {
 
 /// Returns whether a request is for server-sent events, as from a browser's `EventSource`.
 pub fn wants_event_stream(method: &Method, headers: &HeaderMap) -> bool {
-    method == Method::GET && accepts_event_stream(headers)
-}
-
-/// Returns whether a request, with any method, may get server-sent events.
-pub fn accepts_event_stream(headers: &HeaderMap) -> bool {
-    tokens(headers, &ACCEPT).any(is_event_stream)
+    method == Method::GET && tokens(headers, &ACCEPT).any(is_event_stream)
 }
 
 /// A request that may be from a browser's `EventSource`, which gives up after any error status.

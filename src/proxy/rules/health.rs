@@ -6,7 +6,7 @@ use crate::rules::mode::AppState;
 
 /// How long checks must fail before the node leaves the ring, and how long the app must refuse
 /// connections before the node releases its keys. They stay put through a quick restart of the app.
-const LEAVE_AFTER: Duration = Duration::from_secs(5);
+pub const LEAVE_AFTER: Duration = Duration::from_secs(5);
 /// How long checks must pass before the node returns. An app that keeps crashing must get no
 /// new keys.
 const RETURN_AFTER: Duration = Duration::from_secs(10);
@@ -32,7 +32,9 @@ impl Health {
     pub fn record(&mut self, has_passed: bool, started: Duration, now: Duration) -> AppState {
         *self = match (&*self, has_passed) {
             (Self::Starting, false) => Self::Starting,
-            (Self::Passing, false) => Self::Failing { since: started },
+            (Self::Passing, false) if now < started + LEAVE_AFTER => {
+                Self::Failing { since: started }
+            }
             (&Self::Failing { since }, false) if now < since + LEAVE_AFTER => {
                 Self::Failing { since }
             }
@@ -51,8 +53,8 @@ impl Health {
     }
 }
 
-/// Tells an app that is gone from one that is merely unhealthy. A slow app still has its rooms in
-/// memory, so only one that refuses connections has nothing to lose.
+/// Tells a sidecar's app that is gone from one that is merely unhealthy. A slow app still has its
+/// rooms in memory, so only one that refuses connections has nothing to lose.
 #[derive(Debug, Default)]
 pub struct Refusals {
     since: Option<Duration>,

@@ -1,5 +1,6 @@
 //! Finds a request's key, in the places that `--key` names.
 
+use std::borrow::Cow;
 use std::fmt;
 use std::num::NonZeroUsize;
 use std::str::FromStr;
@@ -105,6 +106,39 @@ pub fn find(
     Ok(None)
 }
 
+/// Returns why an app could find another key in this path than `sources` do, if it could.
+///
+/// Servers differ in how they normalize a path, so `/rooms/a/../lobby` would open a second copy of
+/// the lobby on the instance that holds `a`.
+pub fn check_path(sources: &[KeySource], path: &str) -> Result<(), &'static str> {
+    let positions = sources.iter().filter_map(|source| match source {
+        KeySource::Path(number) => Some(number.get()),
+        _ => None,
+    });
+    let Some(last_key) = positions.max() else {
+        return Ok(());
+    };
+    // Some servers decode slashes first, and Tomcat ignores what follows a semicolon.
+    let decoded = Cow::from(percent_decode(path.as_bytes()));
+    let segments = decoded.split(|byte| matches!(byte, b'/' | b'\\'));
+    let mut names = segments.filter_map(|segment| segment.split(|byte| *byte == b';').next());
+    let (directories, _) = path.rsplit_once('/').unwrap_or_default();
+    if names.any(|name| matches!(name, b"." | b"..")) {
+        Err("the path has a dot segment, which makes its key ambiguous")
+    } else if path.contains('\\') {
+        Err("the path has a backslash, which makes its key ambiguous")
+    } else if directories
+        .split('/')
+        .skip(1)
+        .take(last_key)
+        .any(str::is_empty)
+    {
+        Err("the path has an empty segment, which makes its key ambiguous")
+    } else {
+        Ok(())
+    }
+}
+
 /// Splits a list of `name=value` items. Items without an equals sign are skipped.
 fn pairs(list: &[u8], separator: u8) -> impl Iterator<Item = (&[u8], &[u8])> {
     list.split(move |byte| *byte == separator)
@@ -176,6 +210,38 @@ mod tests {
             key("/", &[("cookie", "room=a; room=c"), ("cookie", "room=b")]),
             Ok(Some(b"a".to_vec()))
         );
+    }
+
+    #[test]
+    fn a_path_that_servers_normalize_differently_is_rejected_if_it_holds_the_key() {
+        let is_valid = |source: &str, path| check_path(&[source.parse().unwrap()], path).is_ok();
+        for path in [
+            "/rooms/a/../lobby",
+            "/rooms/./lobby",
+            "/rooms/a/%2e%2E/lobby",
+            "/rooms/a/..%2flobby",
+            "/rooms/a/..;/lobby",
+            "/rooms/a/..",
+            "/rooms\\lobby/a",
+            "//rooms/lobby",
+            "/rooms//lobby",
+            "/rooms//",
+        ] {
+            assert!(
+                !is_valid("path:2", path) && is_valid("query:room", path),
+                "{path}"
+            );
+        }
+        for path in [
+            "*",
+            "/",
+            "/rooms/",
+            "/rooms/a//b",
+            "/rooms/.../.a",
+            "/rooms/a%5Cb",
+        ] {
+            assert!(is_valid("path:2", path), "{path}");
+        }
     }
 
     #[test]

@@ -5,6 +5,7 @@
 //! - [`holds`] decides which node serves the key, and when it moves.
 //! - [`search`] leads a request to that node.
 //! - [`joining`] decides when a starting node may serve.
+//! - [`lifecycle`] decides how it stops, and when its app gets which signal.
 //! - [`mode`] defines what a node advertises through gossip.
 //! - [`health`] decides when the app's checks take a node out of the ring.
 //! - [`headers`] decides which headers pass through.
@@ -22,6 +23,7 @@ pub mod health;
 pub mod holds;
 pub mod joining;
 pub mod key;
+pub mod lifecycle;
 pub mod mode;
 pub mod reuse;
 pub mod search;

@@ -11,14 +11,12 @@ use ringpost_base::util::backoff::Backoff;
 
 use super::target::Refusal;
 
-/// How long a request waits for an app. This outlasts the detection of a dead node (about 2 s) and
-/// of a dead app (about 6 s).
+/// How long a request waits for an app.
 pub const ROUTE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a request waits for each release, in addition to the handoff delay.
+/// How long a request waits for a key that is moving. Load balancers commonly allow 60 s.
+const MOVE_TIMEOUT: Duration = Duration::from_secs(55);
+/// How long it waits in addition to a handoff delay that is too long for that.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(15);
-/// How many releases a request waits for. It can miss its turn if its key moves again right away.
-/// With the default delay, the total stays below the 60 s that load balancers commonly allow.
-const RELEASES_MAX: u32 = 3;
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(20);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 /// The longest useful walk leads to the owner, to a former holder, and back to the owner. Beyond
@@ -36,10 +34,6 @@ pub struct Search {
     entry: NodeId,
     handoff_delay: Duration,
     referrals: u8,
-    /// The node that was last seen releasing the key.
-    releaser: Option<NodeId>,
-    /// How many releases the search has met, up to [`RELEASES_MAX`].
-    releases: u32,
     backoff: Backoff,
 }
 
@@ -52,13 +46,11 @@ impl Search {
             entry: entry.clone(),
             handoff_delay,
             referrals: 0,
-            releaser: None,
-            releases: 0,
             backoff: Backoff::spread(RETRY_DELAY_MIN, RETRY_DELAY_MIN, RETRY_DELAY_MAX),
         }
     }
 
-    /// Picks the next node to ask. Returns how long to wait first, unless the ring changes sooner.
+    /// Picks the next node to ask. Returns how long to wait first, unless the view changes sooner.
     /// `random` must be uniformly distributed.
     pub fn advance(&mut self, refusal: &Refusal, random: u32) -> Option<Duration> {
         let pause = match refusal {
@@ -68,11 +60,7 @@ impl Search {
                 return None;
             }
             Refusal::Releasing(remaining) => {
-                if self.releaser.as_ref() != Some(&self.node) {
-                    self.releaser = Some(self.node.clone());
-                    self.releases = RELEASES_MAX.min(self.releases + 1);
-                }
-                self.timeout = (RELEASE_TIMEOUT + self.handoff_delay) * self.releases;
+                self.timeout = MOVE_TIMEOUT.max(RELEASE_TIMEOUT + self.handoff_delay);
                 self.backoff.reset();
                 RETRY_DELAY_MIN.max(*remaining)
             }
@@ -83,7 +71,7 @@ impl Search {
     }
 
     /// Shortens the pauses again, because the nodes settle soon after a change.
-    pub fn on_ring_change(&mut self) {
+    pub fn on_view_change(&mut self) {
         self.backoff.reset();
     }
 }
@@ -94,13 +82,13 @@ mod tests {
     use crate::rules::fixture::id;
 
     #[test]
-    fn each_release_extends_the_wait_up_to_a_limit() {
-        let mut search = Search::new(&id(1), Duration::from_secs(3));
-        let timeouts = [2, 2, 3, 2, 3].map(|holder| {
-            search.advance(&Refusal::Elsewhere(id(holder)), 0);
+    fn a_release_extends_the_wait_beyond_any_handoff_delay() {
+        let timeouts = [3, 60].map(|delay| {
+            let mut search = Search::new(&id(1), Duration::from_secs(delay));
+            assert_eq!(search.timeout, ROUTE_TIMEOUT);
             search.advance(&Refusal::Releasing(Duration::ZERO), 0);
             search.timeout.as_secs()
         });
-        assert_eq!(timeouts, [18, 18, 36, 54, 54]);
+        assert_eq!(timeouts, [55, 75]);
     }
 }

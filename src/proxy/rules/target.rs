@@ -45,7 +45,7 @@ pub enum Refusal {
     /// The node or its app cannot be reached, or it does not know yet who holds the key.
     #[error("{0}")]
     NotNow(String),
-    /// The node has no room for the request, so waiting would not help.
+    /// The node has no room for the request or is stopping, so waiting would not help.
     #[error("{0}")]
     Full(String),
     /// The request has no key, and the node is not in the ring.
@@ -85,11 +85,6 @@ pub fn is_gone(view: &View, process: &PeerId) -> bool {
     view.member(&process.node).is_none_or(|member| {
         member.state == MemberState::Down || member.generation != process.generation
     })
-}
-
-/// Returns whether this node is shutting down.
-pub fn is_stopping(view: &View) -> bool {
-    view.me().is_none_or(|me| me.draining)
 }
 
 #[cfg(test)]

@@ -33,6 +33,8 @@ pub struct Checker {
     pub served: usize,
     pub handoffs: usize,
     rooms: BTreeMap<(usize, Pid), Room>,
+    /// The processes whose apps have exited.
+    exited: BTreeSet<Pid>,
     /// The process that last accepted an offer for each room.
     acceptors: BTreeMap<usize, Pid>,
     /// The rooms that a fault has given to a second process while the first was running.
@@ -46,7 +48,13 @@ impl Checker {
         self.is_faulty = false;
         self.separated.clear();
         self.split.clear();
+        // Gossip alone cannot keep a fault from leaving two copies behind.
+        self.rooms.retain(|_, room| room.connections > 0);
     }
+}
+
+pub fn on_app_exit(world: &mut World, pid: Pid) {
+    world.checker.exited.insert(pid);
 }
 
 fn fail(world: &mut World, room: usize, message: &str) -> ! {
@@ -66,9 +74,14 @@ pub fn on_accept(world: &mut World, pid: Pid, room: usize) {
 pub fn on_open(world: &mut World, pid: Pid, room: usize) {
     world.log(pid, Some(room), "opens");
     let (now, delay) = (world.now, world.settings.timing.handoff_delay);
+    // Unless the operator has declared otherwise, an app keeps its rooms until it exits.
+    let timing = world.settings.timing;
+    let never_unloads = timing.awaits_exit && timing.rebalance.is_none();
+    let has_exited = |pid| world.checker.exited.contains(pid);
     let mut instances = world.checker.rooms.range((room, 0)..(room + 1, 0));
     let rival = instances.find(|((_, other), state)| {
-        *other != pid && (state.connections > 0 || now < state.closed_at + delay)
+        let is_cached = never_unloads && !has_exited(other);
+        *other != pid && (state.connections > 0 || now < state.closed_at + delay || is_cached)
     });
     if let Some(((_, other), state)) = rival.filter(|_| !world.checker.is_faulty) {
         let message = format!("opens on pid {pid}, but is in use on pid {other}: {state:?}");
@@ -93,7 +106,7 @@ pub fn on_release(world: &mut World, pid: Pid, room: usize) {
     let since = checker.foreign_since.get(&(room, pid));
     let period = world.settings.timing.rebalance;
     let is_due = since.zip(period).map(|(since, period)| *since + period / 2);
-    let has_reason = node.is_stopping
+    let has_reason = node.is_closed
         || world.now < node.refuses_until
         || checker.is_faulty && !node.holds.view().me().is_some_and(is_counted)
         || is_due.is_some_and(|due| world.now >= due)

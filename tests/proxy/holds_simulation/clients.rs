@@ -7,16 +7,16 @@ use std::time::Duration;
 use rand::RngExt as _;
 use ringpost_base::id::NodeId;
 use ringpost_cluster::ring::view::PeerId;
+use ringpost_proxy::rules::holds::{Kind, Outcome};
+use ringpost_proxy::rules::lifecycle::GRACE;
 use ringpost_proxy::rules::search::Search;
-use ringpost_proxy::rules::target::{Key, Refusal, is_gone, is_stopping};
+use ringpost_proxy::rules::target::{Key, Refusal, is_gone};
 
 use crate::checker;
 use crate::node::{tend_holds, with_holds};
 use crate::world::{Pid, Traffic, World, ms, secs};
 
 pub const ROOMS: usize = 32;
-/// The longest that a connection takes to close.
-const GRACE: Duration = secs(5);
 
 /// Spreads the rooms evenly over the ring. A key starts with its room, for the sake of the trace.
 pub fn key(room: usize) -> Key {
@@ -83,7 +83,7 @@ pub fn arrive(world: &mut World) {
     let room = world.rng.random_range(0..popular) * 13 % ROOMS;
     let is_long = world.rng.random_ratio(1, 8);
     let duration = world.up_to(if is_long { secs(120) } else { ms(100) });
-    if let Some(entry) = world.pick(|node| !node.is_stopping) {
+    if let Some(entry) = world.pick(|node| !node.is_stopping()) {
         connect(world, entry, room, duration);
     }
 }
@@ -161,11 +161,15 @@ fn accept(
     referrer: Option<&NodeId>,
 ) -> Result<u64, Refusal> {
     let key = key(request.room);
-    let mut verdict = with_holds(world, pid, |holds, now| holds.accept(now, key, referrer));
+    let mut verdict = with_holds(world, pid, |holds, now| {
+        holds.accept(now, key, referrer, Kind::Stream)
+    });
     if matches!(verdict, Err(Refusal::NotNow(_))) {
         tend_holds(world, pid);
     } else if verdict.is_ok() && world.now < world.nodes[pid].refuses_until {
-        with_holds(world, pid, |holds, now| holds.finish(now, key, false));
+        with_holds(world, pid, |holds, now| {
+            holds.finish(now, key, Kind::Stream, Outcome::Unseen)
+        });
         verdict = Err(Refusal::NotNow(String::new()));
     }
     let text = format_args!("offer from pid {}: {verdict:?}", request.entry);
@@ -227,13 +231,20 @@ fn end(world: &mut World, id: u64) {
     };
     let (request, holder) = (connection.request, connection.holder);
     let (key, was_used) = (key(request.room), connection.has_reached_app);
-    with_holds(world, holder, |holds, now| holds.finish(now, key, was_used));
+    let outcome = if was_used {
+        Outcome::Served
+    } else {
+        Outcome::Unseen
+    };
+    with_holds(world, holder, |holds, now| {
+        holds.finish(now, key, Kind::Stream, outcome)
+    });
     if was_used {
         checker::on_close(world, holder, request.room);
     }
     let remaining = request.ends_at.saturating_sub(world.now);
     if !remaining.is_zero()
-        && let Some(entry) = world.pick(|node| !node.is_stopping)
+        && let Some(entry) = world.pick(|node| !node.is_stopping())
     {
         connect(world, entry, request.room, remaining);
     }
@@ -270,7 +281,7 @@ pub fn on_view(world: &mut World, pid: Pid, is_new_ring: bool) {
                 on_verdict(world, id, Err(Refusal::NotNow(String::new())));
             }
             None if is_new_ring => {
-                searching.search.on_ring_change();
+                searching.search.on_view_change();
                 offer(world, id);
             }
             _ => {}
@@ -286,7 +297,7 @@ pub fn on_view(world: &mut World, pid: Pid, is_new_ring: bool) {
         if is_lost {
             checker::on_holder_lost(world, request, holder);
         }
-        if is_lost || is_stopping(&view) {
+        if is_lost || world.nodes[pid].is_closed {
             close(world, vec![id]);
         }
     }
@@ -298,7 +309,7 @@ pub fn expire_searches(world: &mut World, pid: Pid) {
             request, search, ..
         } = &world.clients.searches[&id];
         // A stopping node sends its clients elsewhere.
-        let is_stopping = is_stopping(world.nodes[pid].holds.view());
+        let is_stopping = world.nodes[pid].is_closed;
         let mut timeout = search.timeout;
         if is_stopping {
             timeout = timeout.min(GRACE + world.settings.timing.handoff_delay);

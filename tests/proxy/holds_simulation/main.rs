@@ -33,7 +33,7 @@ fn planned_changes_keep_the_promise_and_serve_every_request() {
         world.stall_max = ms(one_of(&mut world.rng, &[0, 50, 300]));
         for _ in 0..4 {
             change(world, 6);
-            if world.rng.random() {
+            if world.rng.random() && !world.settings.timing.awaits_exit {
                 refuse_connections(world);
             }
         }
@@ -184,7 +184,7 @@ fn may_stop(world: &World, pid: Pid) -> bool {
     let first_ready = ready.map(|it| it.machine).min();
     let is_last_seed = node.machine < seeds && first_ready.is_none_or(|it| it >= seeds);
     let is_needed = first_ready.is_none() && world.checker.prompt_since.is_some();
-    !(node.is_stopping || is_needed || is_last_seed && seeds > 1)
+    !(node.is_stopping() || is_needed || is_last_seed && seeds > 1)
 }
 
 /// Has one app refuse connections for a while, if another is healthy enough to take its keys.
@@ -264,7 +264,7 @@ fn separate(world: &mut World, a: &[Machine], b: &[Machine]) {
 fn check_recovery(world: &mut World) {
     world.log(0, None, "and all others must now recover");
     let delay = world.settings.timing.handoff_delay;
-    while world.pick(|it| it.is_stopping).is_some() {
+    while world.pick(|it| it.is_stopping()).is_some() {
         run(world, secs(1));
         assert!(world.now < secs(3600), "a node never finishes stopping");
     }

@@ -1,4 +1,4 @@
-//! A node's process. It drives the real state machines as `src/proxy/cluster.rs`, `node.rs` and the
+//! A node's process. It drives the real state machines as `src/proxy/cluster.rs`, `driver.rs` and the
 //! gossip driver do, with the same intervals.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,8 +17,9 @@ use ringpost_net::wire::GossipCodec;
 use ringpost_proxy::rules::health::{Health, Refusals};
 use ringpost_proxy::rules::holds::Holds;
 use ringpost_proxy::rules::joining::{Joining, is_early_successor, is_hidden_predecessor};
+use ringpost_proxy::rules::lifecycle::{Action, Event, Lifecycle, Load, Plan};
 use ringpost_proxy::rules::mode::{AppState, POLICY};
-use ringpost_proxy::rules::target::{is_gone, is_stopping};
+use ringpost_proxy::rules::target::is_gone;
 
 use crate::world::{Machine, Pid, Traffic, World, ms, secs};
 use crate::{checker, clients};
@@ -26,7 +27,13 @@ use crate::{checker, clients};
 pub struct Node {
     pub machine: Machine,
     pub is_running: bool,
-    pub is_stopping: bool,
+    pub lifecycle: Lifecycle,
+    /// Whether it has closed its connections.
+    pub is_closed: bool,
+    /// Whether the app is saving, after SIGTERM.
+    is_app_exiting: bool,
+    /// Whether a new process starts once this one has exited.
+    restarts: bool,
     pub resumes_at: Duration,
     /// Until when the app fails its checks, although it serves requests.
     pub fails_until: Duration,
@@ -48,7 +55,11 @@ impl Node {
     /// Returns whether `/readyz` passes.
     pub fn is_ready(&self) -> bool {
         let me = self.holds.view().me();
-        !self.is_stopping && me.is_some_and(|me| me.standing == Standing::FULL)
+        !self.is_stopping() && me.is_some_and(|me| me.standing == Standing::FULL)
+    }
+
+    pub fn is_stopping(&self) -> bool {
+        self.lifecycle.is_stopping()
     }
 }
 
@@ -90,7 +101,13 @@ pub fn start(world: &mut World, machine: Machine) {
     let node = Node {
         machine,
         is_running: true,
-        is_stopping: false,
+        lifecycle: Lifecycle::new(Plan {
+            runs_app: world.settings.timing.awaits_exit,
+            drain_timeout: world.settings.drain_timeout,
+        }),
+        is_closed: false,
+        is_app_exiting: false,
+        restarts: false,
         resumes_at: Duration::ZERO,
         fails_until: Duration::ZERO,
         refuses_until: Duration::ZERO,
@@ -335,7 +352,7 @@ fn check_app(world: &mut World, pid: Pid, mut health: Health, mut refusals: Refu
     if AppState::of(node.membership.identity()) != state {
         input(world, pid, Input::Advertise(state.into()));
     }
-    if refusals.record(was_refused, now) {
+    if refusals.record(was_refused, now) && !world.settings.timing.awaits_exit {
         with_holds(world, pid, |holds, _| holds.release_all());
     }
     let again = move |world: &mut World| check_app(world, pid, health, refusals);
@@ -349,7 +366,10 @@ fn join(world: &mut World, pid: Pid) {
     match joining.decide(now, holds.view(), holds.awaited()) {
         Ok(entry) => {
             world.log(pid, None, format_args!("{entry:?}"));
-            input(world, pid, Input::Serve);
+            handle(world, pid, Event::Joined);
+            if !world.nodes[pid].is_stopping() {
+                input(world, pid, Input::Serve);
+            }
         }
         Err(_) => world.after(ms(20), pid, move |world| join(world, pid)),
     }
@@ -359,13 +379,10 @@ fn join(world: &mut World, pid: Pid) {
 /// another address while it is still handing off its keys.
 pub fn stop(world: &mut World, pid: Pid, restarts: bool) {
     world.log(pid, None, "stops");
-    world.nodes[pid].is_stopping = true;
+    let (node, now) = local(world, pid);
+    node.restarts = restarts;
+    node.lifecycle.handle(now, Event::Stop);
     world.after(Duration::ZERO, pid, move |world| {
-        let drain = Input::Drain {
-            is_leaving: false,
-            restarts: false,
-        };
-        input(world, pid, drain);
         if restarts && world.rng.random() {
             // The others must have heard that this one is stopping, or it counts as a crash.
             let delay = ms(300) + world.up_to(secs(2));
@@ -373,26 +390,71 @@ pub fn stop(world: &mut World, pid: Pid, restarts: bool) {
                 start(world, world.nodes[pid].machine);
             });
         }
-        leave_when_drained(world, pid, restarts);
+        drive(world, pid);
     });
 }
 
-fn leave_when_drained(world: &mut World, pid: Pid, restarts: bool) {
-    let holds = &world.nodes[pid].holds;
-    if !is_stopping(holds.view()) || holds.count() > 0 || world.clients.is_using(pid) {
-        let again = move |world: &mut World| leave_when_drained(world, pid, restarts);
-        return world.after(ms(20), pid, again);
+fn handle(world: &mut World, pid: Pid, event: Event) {
+    let (node, now) = local(world, pid);
+    node.lifecycle.handle(now, event);
+}
+
+/// Does what the lifecycle says, until the process exits.
+fn drive(world: &mut World, pid: Pid) {
+    while world.nodes[pid].is_running {
+        let is_idle = !world.clients.is_using(pid);
+        let (node, now) = local(world, pid);
+        let load = Load {
+            has_busy_keys: node.holds.has_busy_keys(),
+            is_settled: node.holds.is_settled(now),
+            is_idle,
+        };
+        let action = node.lifecycle.poll(now, load);
+        if node.lifecycle.signal(now).is_some()
+            && !std::mem::replace(&mut node.is_app_exiting, true)
+        {
+            let saving = world.up_to(secs(4));
+            world.after(saving, pid, move |world| {
+                checker::on_app_exit(world, pid);
+                handle(world, pid, Event::AppExited);
+            });
+        }
+        let node = &mut world.nodes[pid];
+        match action {
+            None => return world.after(ms(20), pid, move |world| drive(world, pid)),
+            Some(Action::StartApp | Action::StopRouting) => {}
+            Some(Action::LeaveRing) => {
+                let (is_leaving, restarts) = (false, false);
+                input(
+                    world,
+                    pid,
+                    Input::Drain {
+                        is_leaving,
+                        restarts,
+                    },
+                );
+            }
+            Some(Action::Close) => {
+                node.is_closed = true;
+                with_holds(world, pid, |holds, _| holds.close());
+                clients::on_view(world, pid, false);
+            }
+            Some(Action::Goodbye) => input(world, pid, Input::Leave),
+            Some(Action::Exit) => {
+                let restarts = node.restarts;
+                return world.after(FINAL_PACKETS_DELAY, pid, move |world| {
+                    kill(world, pid, restarts);
+                });
+            }
+        }
     }
-    input(world, pid, Input::Leave);
-    world.after(FINAL_PACKETS_DELAY, pid, move |world| {
-        kill(world, pid, restarts);
-    });
 }
 
 /// Ends a process and its app.
 pub fn kill(world: &mut World, pid: Pid, restarts: bool) {
     world.log(pid, None, "exits");
     world.exit(pid);
+    checker::on_app_exit(world, pid);
     clients::on_exit(world, pid);
     let machine = world.nodes[pid].machine;
     if restarts && world.process_on(machine).is_none() {

@@ -48,6 +48,7 @@ pub struct Settings {
     /// The addresses of the first few machines.
     pub seeds: Vec<String>,
     pub timing: Timing,
+    pub drain_timeout: Duration,
     pub latency_max: Duration,
 }
 
@@ -81,7 +82,10 @@ impl World {
             timing: Timing {
                 handoff_delay: ms(one_of(&mut rng, &[0, 500, 3000, 3000, 12_000])),
                 rebalance: one_of(&mut rng, &rebalances).map(secs),
+                // Otherwise, the nodes are sidecars.
+                awaits_exit: rng.random(),
             },
+            drain_timeout: secs(one_of(&mut rng, &[0, 0, 3])),
             latency_max: ms(one_of(&mut rng, &[1, 5, 25])),
         };
         Self {

@@ -1,9 +1,9 @@
 //! Decides which node serves a key, so that no two ever do at once.
 //!
 //! The ring only places new keys. A node *holds* a key from the moment it accepts a request for it,
-//! and only that holder can *release* it: it closes the key's connections, and drops the hold after
-//! the handoff delay. Nothing is replicated. Instead, each partition's owner knows the *claims* of
-//! other nodes in it, because it has asked them.
+//! and only that holder can *release* it: it closes the key's connections, and drops the hold once
+//! its app has let go of the key. By default, only the app's exit shows that. Nothing is replicated.
+//! Instead, each partition's owner knows the *claims* of other nodes in it, because it has asked them.
 //!
 //! # Why a key has one holder
 //!
@@ -32,6 +32,7 @@ mod table;
 mod tests;
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -42,12 +43,12 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use self::claims::Claims;
 pub use self::claims::{Answer, Ask, Question, Scope};
-pub use self::table::HOLDS_MAX;
+pub use self::table::{HOLDS_MAX, Kind, Outcome};
 use self::table::{State, Table};
-use super::target::{Key, Refusal, is_stopping, owner};
+use super::target::{Key, Refusal, owner};
 
-/// How long an idle key stays held, unless the handoff delay is longer or nothing is rebalanced.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a key that is due to move waits for a moment in which no response would be cut.
+const QUIET_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a node keeps holds that are void because no peer can reach it. Nobody can ask it about
 /// them, so its keys would stay split. After a partition has healed, it is reached much sooner.
 const UNREACHED_TIMEOUT: Duration = Duration::from_secs(5);
@@ -59,6 +60,8 @@ pub struct Timing {
     pub handoff_delay: Duration,
     /// The longest that a key is held away from its owner, or `None` for no limit.
     pub rebalance: Option<Duration>,
+    /// Whether a stopping node keeps its keys until its app has exited, rather than for the delay.
+    pub awaits_exit: bool,
 }
 
 /// This node's relation to a partition.
@@ -86,9 +89,14 @@ pub struct Holds {
     claims: Claims,
     /// When to release everything, unless a peer reaches this node first.
     give_up_at: Option<Duration>,
-    rebalance: Option<Duration>,
-    /// When to release each key that is held away from its owner, latest first.
+    timing: Timing,
+    /// Whether the node is stopping, and takes no further keys.
+    is_closed: bool,
+    /// When to release each key that is held away from its owner, latest first. A key has two
+    /// entries: one for when it is due, and one for when it is overdue.
     moves: Vec<(Duration, Key)>,
+    /// The keys that are due, and wait for their exchanges to end.
+    due: BTreeSet<Key>,
     /// Whether any of them has been released.
     is_moving: bool,
     /// Randomizes the times in `moves`.
@@ -98,17 +106,18 @@ pub struct Holds {
 impl Holds {
     /// Creates the state of a node that has just started. `salt` should be random.
     pub fn new(view: Arc<View>, timing: Timing, salt: u64) -> Self {
-        let idle_timeout = timing.rebalance.map(|_| IDLE_TIMEOUT);
         let since = Duration::ZERO;
         let mut holds = Self {
             view: Arc::clone(&view),
             membership: 0,
             tenures: vec![Tenure::Foreign { since }; view.partitions.count().into()],
-            table: Table::new(timing.handoff_delay, idle_timeout),
+            table: Table::new(timing.handoff_delay, timing.rebalance.is_some()),
             claims: Claims::default(),
             give_up_at: None,
-            rebalance: timing.rebalance,
+            timing,
+            is_closed: false,
             moves: Vec::new(),
+            due: BTreeSet::new(),
             is_moving: false,
             salt,
         };
@@ -120,12 +129,9 @@ impl Holds {
         &self.view
     }
 
-    /// Adopts a newer view. Views may be skipped. If the node is stopping, it releases everything.
+    /// Adopts a newer view. Views may be skipped.
     pub fn set_view(&mut self, now: Duration, view: Arc<View>) {
         let before = std::mem::replace(&mut self.view, view);
-        if is_stopping(&self.view) && !is_stopping(&before) {
-            self.release_all();
-        }
         let give_up_at = self.give_up_at.unwrap_or(now + UNREACHED_TIMEOUT);
         self.give_up_at = (!self.is_member()).then_some(give_up_at);
         let membership = membership_digest(&self.view);
@@ -161,7 +167,7 @@ impl Holds {
     /// Gives each key that is held away from its owner a moment in the second half of the rebalance
     /// period. The moment stays the same through further changes, unless they bring the key home.
     fn schedule_moves(&mut self) {
-        let Some(half) = self.rebalance.map(|period| period / 2) else {
+        let Some(half) = self.timing.rebalance.map(|period| period / 2) else {
             return;
         };
         let schedule = |key: Key| {
@@ -170,9 +176,11 @@ impl Holds {
             };
             let [.., high, low] = xxh3_64_with_seed(&key.0.to_le_bytes(), self.salt).to_be_bytes();
             let fraction = f64::from(u16::from_be_bytes([high, low])) / f64::from(u16::MAX);
-            Some((since + half + half.mul_f64(fraction), key))
+            let due_at = since + half + half.mul_f64(fraction);
+            Some([(due_at, key), (due_at + QUIET_TIMEOUT, key)])
         };
-        self.moves = self.table.keys().filter_map(schedule).collect();
+        self.moves = self.table.keys().filter_map(schedule).flatten().collect();
+        self.due.clear();
         self.is_moving = false;
         self.moves.sort_unstable_by_key(|&entry| Reverse(entry));
     }
@@ -191,9 +199,14 @@ impl Holds {
             count = self.release_all();
         }
         while let Some((_, key)) = self.moves.pop_if(|(due, _)| *due <= now) {
+            if self.table.has_exchanges(key) && self.due.insert(key) {
+                continue;
+            }
+            self.due.remove(&key);
             if self.table.release(key) && !std::mem::replace(&mut self.is_moving, true) {
-                let is_open = |key| self.table.state(now, key) == Some(State::Open);
-                count = 1 + self.moves.iter().filter(|(_, key)| is_open(*key)).count();
+                let is_open = |key: &Key| self.table.state(now, *key) == Some(State::Open);
+                let waiting = self.moves.iter().map(|it| it.1).filter(is_open);
+                count = 1 + waiting.collect::<BTreeSet<_>>().len();
             }
         }
         self.table.expire(now);
@@ -232,6 +245,9 @@ impl Holds {
             }
             (_, Some(holder)) => Err(Refusal::Elsewhere(holder)),
             (Tenure::Asking, None) => Err(unanswered(self.awaited().unwrap_or(&self.view.me))),
+            (Tenure::Cleared, None) if self.is_closed => {
+                Err(Refusal::NotNow("it is stopping".into()))
+            }
             (Tenure::Cleared, None) => Ok(()),
         }
     }
@@ -242,16 +258,52 @@ impl Holds {
         now: Duration,
         key: Key,
         referrer: Option<&NodeId>,
+        kind: Kind,
     ) -> Result<(), Refusal> {
         self.locate(now, key, referrer)?;
-        let full = || Refusal::Full(format!("it holds {HOLDS_MAX} keys"));
-        self.table.open(key).then_some(()).ok_or_else(full)
+        let full = || Refusal::Full(format!("it holds {HOLDS_MAX} keys that are in use"));
+        self.table
+            .open(now, key, kind)
+            .then_some(())
+            .ok_or_else(full)
     }
 
     /// Records that the app's side of an accepted request is over. If it never reached the app, it
     /// leaves no trace. Returns whether that was the key's last request in progress.
-    pub fn finish(&mut self, now: Duration, key: Key, has_reached_app: bool) -> bool {
-        self.table.close(key, has_reached_app.then_some(now))
+    pub fn finish(&mut self, now: Duration, key: Key, kind: Kind, outcome: Outcome) -> bool {
+        let was_last = self.table.close(now, key, kind, outcome);
+        if self.due.contains(&key) && !self.table.has_exchanges(key) {
+            self.due.remove(&key);
+            self.table.release(key);
+        }
+        was_last
+    }
+
+    /// Releases every key, and takes no others, because the node is stopping.
+    pub fn close(&mut self) {
+        self.is_closed = true;
+        self.table.awaits_exit = self.timing.awaits_exit;
+        self.release_all();
+    }
+
+    /// Returns whether every hold stays until the app has exited.
+    pub fn awaits_exit(&self) -> bool {
+        self.table.awaits_exit
+    }
+
+    /// Returns whether any key has a request in progress.
+    pub fn has_busy_keys(&self) -> bool {
+        self.table.has_requests()
+    }
+
+    /// Returns whether every key has been released, and has had the delay since its last use.
+    pub fn is_settled(&self, now: Duration) -> bool {
+        self.table.is_settled(now)
+    }
+
+    /// Returns how many keys that the app has served were forgotten, to stay within [`HOLDS_MAX`].
+    pub fn dropped(&self) -> u64 {
+        self.table.dropped
     }
 
     /// Releases every key that is held now. Returns how many had not been released before.

@@ -9,15 +9,37 @@ use std::time::Duration;
 
 use crate::rules::target::Key;
 
-/// Beyond this many idle holds, the oldest are dropped as soon as the handoff delay allows.
-pub(super) const IDLE_HOLDS_MAX: usize = 100_000;
-/// Beyond this many holds, new keys are refused.
+/// Beyond this many holds, each new key replaces the oldest idle one.
 pub const HOLDS_MAX: usize = 1_000_000;
+/// How long a hold that may expire stays idle first, unless the handoff delay is longer.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// How often to ask about a key that stays until the app has exited. The node's goodbye ends any
+/// wait sooner.
+const EXIT_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// What a request does while it is in progress.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Kind {
+    /// It waits for a response, which a release could cut short.
+    Exchange,
+    /// It is a WebSocket or an event stream, whose client reconnects.
+    Stream,
+}
+
+/// What the app has made of a request, or of all requests for a key.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Outcome {
+    #[default]
+    Unseen,
+    /// It responded with 4xx, so it has no reason to keep the key in memory.
+    Rejected,
+    Served,
+}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum State {
     Open,
-    /// It admits no requests, and will be dropped after this time at the earliest.
+    /// It admits no requests. It is worth asking again after this time.
     Released {
         remaining: Duration,
     },
@@ -25,43 +47,86 @@ pub(super) enum State {
 
 #[derive(Debug, Default)]
 struct Hold {
-    /// The number of requests and WebSockets in progress.
+    /// The number of requests in progress, and how many of them are exchanges.
     requests: u32,
+    exchanges: u32,
     is_released: bool,
-    /// Whether a request has reached the app and ended.
-    was_used: bool,
-    /// When the last such request ended. This is half the size of a `Duration`.
+    /// The highest outcome of the requests that have ended.
+    outcome: Outcome,
+    /// When the last request that reached the app ended. This is half the size of a `Duration`.
     used_at_ns: u64,
+}
+
+/// The holds that have no requests, by `used_at_ns`.
+#[derive(Debug, Default)]
+struct Queues {
+    served: BTreeSet<(u64, Key)>,
+    rejected: BTreeSet<(u64, Key)>,
+    released: BTreeSet<(u64, Key)>,
+}
+
+impl Queues {
+    fn of(&mut self, hold: &Hold) -> &mut BTreeSet<(u64, Key)> {
+        match hold.outcome {
+            _ if hold.is_released => &mut self.released,
+            Outcome::Served => &mut self.served,
+            Outcome::Rejected | Outcome::Unseen => &mut self.rejected,
+        }
+    }
+
+    fn len(&self) -> usize {
+        self.served.len() + self.rejected.len() + self.released.len()
+    }
 }
 
 #[derive(Debug)]
 pub(super) struct Table {
     holds: BTreeMap<Key, Hold>,
-    /// The open holds without requests, by `used_at_ns`.
-    idle: BTreeSet<(u64, Key)>,
-    /// The released holds without requests, by `used_at_ns`.
-    ending: BTreeSet<(u64, Key)>,
+    idle: Queues,
     /// See [`Self::take_released`].
     released: Vec<Key>,
     delay: Duration,
-    idle_timeout: Option<Duration>,
+    /// Whether the app is known to unload idle keys, so that their holds may expire.
+    unloads_idle_keys: bool,
+    /// Whether released holds stay, because only the app's exit shows that it has let go of them.
+    pub awaits_exit: bool,
+    /// How many served keys have been dropped to make room.
+    pub dropped: u64,
 }
 
 impl Table {
-    /// No hold is dropped within `delay` of its last use, whatever `idle_timeout` says.
-    pub fn new(delay: Duration, idle_timeout: Option<Duration>) -> Self {
+    /// No hold is dropped within `delay` of its last use.
+    pub fn new(delay: Duration, unloads_idle_keys: bool) -> Self {
         Self {
             holds: BTreeMap::new(),
-            idle: BTreeSet::new(),
-            ending: BTreeSet::new(),
+            idle: Queues::default(),
             released: Vec::new(),
             delay,
-            idle_timeout,
+            unloads_idle_keys,
+            awaits_exit: false,
+            dropped: 0,
         }
     }
 
     pub fn len(&self) -> usize {
         self.holds.len()
+    }
+
+    pub fn has_requests(&self) -> bool {
+        self.holds.len() > self.idle.len()
+    }
+
+    pub fn has_exchanges(&self, key: Key) -> bool {
+        self.holds.get(&key).is_some_and(|it| it.exchanges > 0)
+    }
+
+    /// Returns whether every key has been released, and has had the delay since its last use.
+    pub fn is_settled(&self, now: Duration) -> bool {
+        let released = &self.idle.released;
+        released.len() == self.holds.len()
+            && released
+                .last()
+                .is_none_or(|it| age(now, it.0) >= self.delay)
     }
 
     pub fn keys(&self) -> impl Iterator<Item = Key> {
@@ -79,6 +144,7 @@ impl Table {
             return Some(State::Open);
         }
         let remaining = match hold.requests {
+            _ if self.awaits_exit => EXIT_POLL_INTERVAL,
             0 => self.delay.saturating_sub(age(now, hold.used_at_ns)),
             _ => self.delay,
         };
@@ -86,38 +152,47 @@ impl Table {
     }
 
     /// Starts a request, and holds its key if necessary. Returns false if the table is full.
-    pub fn open(&mut self, key: Key) -> bool {
-        if self.holds.len() >= HOLDS_MAX && !self.holds.contains_key(&key) {
+    pub fn open(&mut self, now: Duration, key: Key, kind: Kind) -> bool {
+        if self.holds.len() >= HOLDS_MAX && !self.holds.contains_key(&key) && !self.make_room(now) {
             return false;
         }
         let hold = self.holds.entry(key).or_default();
         assert!(!hold.is_released, "a released key admits no requests");
         if hold.requests == 0 {
-            self.idle.remove(&(hold.used_at_ns, key));
+            self.idle.of(hold).remove(&(hold.used_at_ns, key));
         }
         hold.requests += 1;
+        hold.exchanges += u32::from(kind == Kind::Exchange);
         true
     }
 
-    /// Ends a request. `used_at` is the current time, or `None` if the app never saw the request.
-    /// Returns whether it was the key's last.
-    pub fn close(&mut self, key: Key, used_at: Option<Duration>) -> bool {
+    fn make_room(&mut self, now: Duration) -> bool {
+        let Self { holds, idle, .. } = self;
+        if drop_oldest(holds, &mut idle.rejected, now, self.delay) {
+            return true;
+        }
+        let has_dropped = drop_oldest(holds, &mut idle.served, now, self.delay);
+        self.dropped += u64::from(has_dropped);
+        has_dropped
+    }
+
+    /// Ends a request. Returns whether it was the key's last.
+    pub fn close(&mut self, now: Duration, key: Key, kind: Kind, outcome: Outcome) -> bool {
         let hold = self.holds.get_mut(&key);
         let hold = hold.expect("a key with a request in progress is held");
-        if let Some(now) = used_at {
-            hold.was_used = true;
+        if outcome != Outcome::Unseen {
+            hold.outcome = hold.outcome.max(outcome);
             hold.used_at_ns = u64::try_from(now.as_nanos()).expect("less than 584 years");
         }
         hold.requests -= 1;
+        hold.exchanges -= u32::from(kind == Kind::Exchange);
         if hold.requests > 0 {
             return false;
         }
-        if !hold.was_used {
+        if hold.outcome == Outcome::Unseen {
             self.holds.remove(&key);
-        } else if hold.is_released {
-            self.ending.insert((hold.used_at_ns, key));
         } else {
-            self.idle.insert((hold.used_at_ns, key));
+            self.idle.of(hold).insert((hold.used_at_ns, key));
         }
         true
     }
@@ -127,13 +202,13 @@ impl Table {
         let Some(hold) = self.holds.get_mut(&key).filter(|hold| !hold.is_released) else {
             return false;
         };
-        hold.is_released = true;
         if hold.requests > 0 {
             self.released.push(key);
         } else {
-            self.idle.remove(&(hold.used_at_ns, key));
-            self.ending.insert((hold.used_at_ns, key));
+            self.idle.of(hold).remove(&(hold.used_at_ns, key));
+            self.idle.released.insert((hold.used_at_ns, key));
         }
+        hold.is_released = true;
         true
     }
 
@@ -144,24 +219,26 @@ impl Table {
 
     /// Drops the holds whose time is up.
     pub fn expire(&mut self, now: Duration) {
-        while let Some(&(used_at_ns, key)) = self.ending.first()
-            && age(now, used_at_ns) >= self.delay
-        {
-            self.ending.pop_first();
-            self.holds.remove(&key);
-        }
-        while let Some(&(used_at_ns, key)) = self.idle.first()
-            && self.may_drop_oldest_idle(age(now, used_at_ns))
-        {
-            self.idle.pop_first();
-            self.holds.remove(&key);
-        }
+        let Self { holds, idle, .. } = self;
+        let timeout = IDLE_TIMEOUT.max(self.delay);
+        while !self.awaits_exit && drop_oldest(holds, &mut idle.released, now, self.delay) {}
+        while drop_oldest(holds, &mut idle.rejected, now, timeout) {}
+        while self.unloads_idle_keys && drop_oldest(holds, &mut idle.served, now, timeout) {}
     }
+}
 
-    fn may_drop_oldest_idle(&self, age: Duration) -> bool {
-        let has_timed_out = self.idle_timeout.is_some_and(|timeout| age >= timeout);
-        age >= self.delay && (has_timed_out || self.idle.len() > IDLE_HOLDS_MAX)
+/// Drops the first hold in a queue, if it has been idle for long enough. Returns whether it did.
+fn drop_oldest(
+    holds: &mut BTreeMap<Key, Hold>,
+    queue: &mut BTreeSet<(u64, Key)>,
+    now: Duration,
+    age_min: Duration,
+) -> bool {
+    let is_due = queue.first().is_some_and(|it| age(now, it.0) >= age_min);
+    if is_due && let Some((_, key)) = queue.pop_first() {
+        holds.remove(&key);
     }
+    is_due
 }
 
 fn age(now: Duration, used_at_ns: u64) -> Duration {

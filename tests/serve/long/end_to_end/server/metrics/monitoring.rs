@@ -149,7 +149,8 @@ fn dashboard_and_alerts_only_use_exported_metrics() {
 
 #[test]
 fn proxy_dashboard_and_alerts_only_use_exported_metrics() {
-    let mut cluster = Cluster::reserve(1).with(&["--upstream=127.0.0.1:1", "--key=path:1"]);
+    let mut cluster =
+        Cluster::reserve(1).with(&["--upstream=127.0.0.1:1", "--stateless", "--key=path:1"]);
     // Without seeds, the node starts a ring at once.
     cluster.nodes[0].seeds.clear();
     cluster.nodes[0].start();

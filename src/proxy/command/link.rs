@@ -1,0 +1,121 @@
+//! The socket between a keeper and its node, which is the node's standard input.
+//!
+//! The keeper first sends the peer port. After that, both send lines of JSON. Each learns of the
+//! other's death from the end of the stream.
+
+use std::io::{self, IoSlice, IoSliceMut};
+use std::marker::PhantomData;
+use std::mem::MaybeUninit;
+use std::net::TcpListener;
+use std::os::fd::{AsFd as _, OwnedFd};
+use std::os::unix::net::UnixStream;
+
+use rustix::io::{FdFlags, fcntl_setfd};
+use rustix::net::{
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
+    SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
+};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
+use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
+
+use super::Family;
+
+/// The environment variable that tells a process that it is a keeper's node.
+pub const VARIABLE: &str = "_RINGPOST_HAS_KEEPER";
+
+/// What the operator wants of a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Order {
+    Stop,
+    /// Stop without waiting for anything.
+    Abort,
+    Reload,
+}
+
+/// The node's state, of which the keeper needs only the latest. The first says that it has started.
+#[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Report {
+    pub family: Family,
+    /// Whether the node has begun to stop, so that it must not be replaced.
+    pub is_stopping: bool,
+}
+
+/// Receives messages of one type.
+pub struct Receiver<T>(Lines<BufReader<OwnedReadHalf>>, PhantomData<T>);
+
+impl<T: DeserializeOwned> Receiver<T> {
+    /// Returns `None` once the other process has exited. It is cancel safe.
+    pub async fn receive(&mut self) -> Option<T> {
+        serde_json::from_str(&self.0.next_line().await.ok()??).ok()
+    }
+}
+
+/// Sends messages of one type.
+pub struct Sender<T>(OwnedWriteHalf, PhantomData<T>);
+
+impl<T: Serialize> Sender<T> {
+    pub async fn send(&mut self, message: &T) {
+        let line = serde_json::to_string(message).expect("it is plain data") + "\n";
+        // Fails only if the other process has exited, which the receiver reports.
+        let _ = self.0.write_all(line.as_bytes()).await;
+    }
+}
+
+fn split<S, R>(stream: UnixStream) -> io::Result<(Sender<S>, Receiver<R>)> {
+    stream.set_nonblocking(true)?;
+    let (reader, writer) = tokio::net::UnixStream::from_std(stream)?.into_split();
+    let lines = BufReader::new(reader).lines();
+    Ok((Sender(writer, PhantomData), Receiver(lines, PhantomData)))
+}
+
+/// The keeper's end.
+pub type ToNode = (Sender<Order>, Receiver<Report>);
+/// The node's end.
+pub type ToKeeper = (Sender<Report>, Receiver<Order>);
+
+/// Returns the keeper's end of a new link, and the node's standard input.
+pub fn create(peer_port: &TcpListener) -> io::Result<(ToNode, OwnedFd)> {
+    let (ours, theirs) = UnixStream::pair()?;
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+    let mut control = SendAncillaryBuffer::new(&mut space);
+    let descriptors = [peer_port.as_fd()];
+    control.push(SendAncillaryMessage::ScmRights(&descriptors));
+    sendmsg(
+        &ours,
+        &[IoSlice::new(&[0])],
+        &mut control,
+        SendFlags::empty(),
+    )?;
+    Ok((split(ours)?, theirs.into()))
+}
+
+/// Returns whether a keeper has started this process.
+pub fn has_keeper() -> bool {
+    std::env::var_os(VARIABLE).is_some()
+}
+
+/// Returns the node's end of the link, and the peer port.
+pub fn accept() -> io::Result<(ToKeeper, TcpListener)> {
+    // `ps` and `top` would otherwise show the last part of `/proc/self/exe`.
+    #[cfg(target_os = "linux")]
+    rustix::thread::set_name(c"ringpost")?;
+    let stream = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+    let mut control = RecvAncillaryBuffer::new(&mut space);
+    recvmsg(
+        &stream,
+        &mut [IoSliceMut::new(&mut [0])],
+        &mut control,
+        RecvFlags::empty(),
+    )?;
+    let peer_port = control.drain().find_map(|message| match message {
+        RecvAncillaryMessage::ScmRights(mut descriptors) => descriptors.next(),
+        _ => None,
+    });
+    let peer_port = peer_port.ok_or(io::ErrorKind::InvalidData)?;
+    // The app must not inherit it.
+    fcntl_setfd(&peer_port, FdFlags::CLOEXEC)?;
+    Ok((split(stream)?, peer_port.into()))
+}
