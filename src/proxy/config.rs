@@ -31,10 +31,6 @@ const MOVING: &str = "Moving keys between running apps";
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Your app")]
 pub struct ProxySettings {
-    /// The command that runs your app, and its arguments. It must serve HTTP/1.1 without TLS on $PORT
-    #[arg(last = true, value_name = "COMMAND")]
-    command: Vec<OsString>,
-
     /// Where to find a request's key: query:NAME, header:NAME, cookie:NAME, or path:N for the Nth
     /// path segment. If you give several, the first that is present wins. Required
     #[arg(long, env = "RINGPOST_KEY", value_name = "SOURCE,...", value_parser = key_sources)]
@@ -90,6 +86,11 @@ pub struct ProxySettings {
 
     #[command(flatten)]
     shared: NodeConfig,
+
+    /// The command that runs your app, and its arguments. It must serve HTTP/1.1 without TLS on $PORT
+    // `NodeConfig` would turn any earlier argument into a flag.
+    #[arg(last = true, value_name = "COMMAND", help_heading = "Your app")]
+    command: Vec<OsString>,
 }
 
 /// The value of one `--key` flag.
