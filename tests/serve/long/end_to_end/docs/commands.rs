@@ -270,8 +270,8 @@ fn run_with_three_nodes(name: &str) {
 
 #[test]
 fn readme_proxy_commands_work() {
-    // The later commands depend on the Python servers, so skip all of them or none.
-    if Sandbox::can_run("python3") {
+    // The later commands depend on the Node.js servers, so skip all of them or none.
+    if Sandbox::can_run("node") {
         run_standalone("README.md#put-your-own-server-on-the-ring");
     }
 }
