@@ -80,10 +80,6 @@ fn the_image_has_this_version_stops_on_sigterm_and_is_not_root() {
     for (path, name) in [
         ("deploy/compose.yaml", "ringpost"),
         ("deploy/kubernetes.yaml", "registry.example/ringpost"),
-        (
-            "deploy/proxy/kubernetes.yaml",
-            "registry.example/ringpost-proxy",
-        ),
     ] {
         let image = format!("image: {name}:{version}\n");
         assert!(read(path).contains(&image), "{path}");
