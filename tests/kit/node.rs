@@ -118,9 +118,11 @@ impl Node {
         }
     }
 
-    /// Builds the command: `ringpost proxy` if `args` has `--upstream`, otherwise `ringpost serve`.
+    /// Builds the command: `ringpost proxy` if `args` has `--upstream` or an app's command after
+    /// `--`, otherwise `ringpost serve`.
     pub fn command(&self) -> Command {
-        let is_proxy = self.args.iter().any(|arg| arg.starts_with("--upstream"));
+        let names_app = |arg: &String| arg.starts_with("--upstream") || arg == "--";
+        let is_proxy = self.args.iter().any(names_app);
         let mode = if is_proxy { "proxy" } else { "serve" };
         let program = match &self.clock {
             Some(clock) => clock.program(),

@@ -78,7 +78,7 @@ fn a_full_api_key_reaches_the_app_of_a_key_or_all_apps() {
 
 #[test]
 fn commands_and_metrics_use_the_admin_port_and_the_client_port_belongs_to_the_app() {
-    let proxies = Proxies::reserve(2, &[]).started();
+    let proxies = Proxies::reserve(2, &["--allow-keyless"]).started();
     let (node, key) = (proxies.node(0), proxies.key_of(1));
     for target in [
         "/healthz",
@@ -101,7 +101,6 @@ fn commands_and_metrics_use_the_admin_port_and_the_client_port_belongs_to_the_ap
     wait_until(scaled(TIMEOUT), "both WebSockets are counted", || {
         node.metric("ringpost_proxy_websockets") == 2
     });
-    node.wait_for_log("no key");
     // Only the entry node times a request, and only the holder has its key.
     for (name, values) in [("request_seconds_count", [8, 0]), ("holds", [0, 1])] {
         let metric = |index| {
@@ -206,8 +205,12 @@ fn without_api_keys_other_machines_get_only_probes_and_metrics() {
 
 #[test]
 fn settings_are_checked_and_the_id_defaults_to_the_peer_address() {
-    let proxy = ["proxy", "--upstream=127.0.0.1:1", "--key=path:1"];
-    let check = |flag| run(&[&proxy[..], &["--check", flag]].concat());
+    const DELAY: &str = "--handoff-delay=3s";
+    let proxy = ["proxy", "--upstream=127.0.0.1:1", "--key=path:1", DELAY];
+    let check = |flag: &str| {
+        let kept = if flag.starts_with("--handoff") { 3 } else { 4 };
+        run(&[&proxy[..kept], &["--check", flag]].concat())
+    };
     let (settings, ok) = check("--listen=0.0.0.0:0");
     assert!(
         ok && settings.contains("path:1") && !settings.contains("replicas"),
@@ -236,7 +239,9 @@ fn settings_are_checked_and_the_id_defaults_to_the_peer_address() {
     ] {
         assert!(check(flag).1, "{flag}");
     }
-    assert!(!run(&[proxy[0], proxy[1], "--check"]).1 && !run(&[proxy[0], proxy[2], "--check"]).1);
+    for only in &proxy[1..3] {
+        assert!(!run(&["proxy", only, DELAY, "--check"]).1, "{only}");
+    }
 
     let mut command = Command::new(binary());
     command
@@ -259,6 +264,7 @@ fn a_loopback_peer_address_with_a_remote_seed_is_a_configuration_error() {
         let mut command = Command::new(binary());
         command.env_clear().args(["proxy", "--check"]).args(flags);
         command.args(["--upstream=127.0.0.1:1", "--key=path:1", "--insecure-peers"]);
+        command.arg("--stateless");
         let output = command.output().unwrap();
         let error = String::from_utf8_lossy(&output.stderr).into_owned();
         output.status.success().then_some(()).ok_or(error)

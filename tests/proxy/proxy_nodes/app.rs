@@ -25,6 +25,8 @@ use crate::wire::{Message, SWITCH, Wire, close_code};
 pub struct State {
     /// Every request whose head arrived, except for health checks.
     pub requests: Vec<Message>,
+    /// How often the node has checked the app without `--health-path`.
+    pub probes: usize,
     pub close_codes: Vec<u16>,
     /// Makes `/health` respond with 500.
     pub is_failing: bool,
@@ -142,6 +144,10 @@ fn serve(
             let status = if lock(state).is_failing { 500 } else { 204 };
             let head = format!("HTTP/1.1 {status} Health\r\nConnection: close\r\n\r\n");
             return stream.write_all(head.as_bytes());
+        }
+        if request.is_probe() {
+            lock(state).probes += 1;
+            return stream.write_all(b"HTTP/1.1 404 Not Found\r\nConnection: close\r\n\r\n");
         }
         if request.target().starts_with("/manual") {
             lock(state).requests.push(request.clone());

@@ -4,13 +4,14 @@
 //! of rounds, and `RINGPOST_CHAOS_SEED=N` repeats the choices of an earlier run.
 
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use ringpost_testkit::namespaces::directions_where;
 use ringpost_testkit::network::{self, Network};
 use ringpost_testkit::{Rng, Signal, TIMEOUT, env_or, scaled, wait_until, within};
 
-use crate::proxies::{Proxies, SECOND, holder, ring};
+use crate::pods::Pods;
+use crate::proxies::{Proxies, SECOND, assert_took, holder, ring};
 use crate::traffic::{Traffic, keys};
 
 /// The number of nodes that are normally running.
@@ -211,4 +212,26 @@ fn inject(proxies: &mut Proxies, network: &Network, fault: Fault, victim: usize,
             proxies.apps[victim].start();
         }
     }
+}
+
+#[test]
+#[ignore = "takes a minute; `just chaos` runs it"]
+fn a_hung_app_leaves_the_ring_and_fails_healthz_after_a_minute_but_keeps_its_keys() {
+    let pods = Pods::reserve(2, &[]).started();
+    let keys: Vec<_> = pods.keys_of(1).take(2).collect();
+    let is_alive = |index| pods.node(index).get_admin("/healthz").status == 200;
+    let start = Instant::now();
+    let last = pods.connect(0).get(&format!("/hang?room={}", keys[0]), "");
+    assert_eq!(last.body, "n2");
+
+    wait_until(scaled(20 * SECOND), "n2 is out of the ring", || {
+        ring(pods.node(0)) == ["n1"]
+    });
+    assert!(is_alive(1));
+    assert_eq!(pods.request(1, &keys[1]).response().body, "n1");
+    wait_until(scaled(60 * SECOND), "/healthz fails", || !is_alive(1));
+    assert_took(start, 60);
+    assert!(is_alive(0));
+    assert_eq!(holder(pods.node(0), &keys[0]), "n2");
+    pods.assert_history(1, &["start"]);
 }

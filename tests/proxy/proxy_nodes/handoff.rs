@@ -5,7 +5,7 @@ use std::thread;
 use std::time::Instant;
 
 use ringpost_testkit::client::is_timeout;
-use ringpost_testkit::raw_ws::ClientFrame;
+use ringpost_testkit::raw_ws::{ClientFrame, TEXT};
 use ringpost_testkit::{Signal, TIMEOUT, holds_for, scaled, wait_until};
 use serde_json::json;
 
@@ -14,7 +14,7 @@ use crate::proxies::{
 };
 use crate::wire::{CHUNKED, EVENT_STREAM, EVENTS, SWITCH, UPGRADE, Wire};
 
-const QUICK: [&str; 2] = ["--rebalance=200ms", DELAY_FLAG];
+const QUICK: [&str; 3] = ["--rebalance=200ms", DELAY_FLAG, "--allow-keyless"];
 
 /// Keys that n2 owns before n3 joins.
 struct Keys {
@@ -63,7 +63,7 @@ fn flood(app: &Wire, frame_bytes: usize) -> Vec<u8> {
 }
 
 #[test]
-fn the_delay_starts_when_the_app_is_done_and_requests_wait_for_it() {
+fn rebalancing_waits_for_requests_and_its_delay_starts_when_the_app_is_done() {
     let (mut proxies, keys) = before_n3_joins(&QUICK);
     // Each case has its own key, and is either forwarded or local.
     let cases = [(0, true), (1, true), (0, false), (1, false)];
@@ -78,27 +78,27 @@ fn the_delay_starts_when_the_app_is_done_and_requests_wait_for_it() {
     let cases: Vec<_> = cases.collect();
     assert_eq!(cases.len(), 4);
     proxies.cluster.nodes[2].start();
+    proxies.wait_ring(&[0, 1, 2]);
 
     let proxies = &proxies;
     thread::scope(|scope| {
         for (key, (mut client, mut app), poll) in cases {
             scope.spawn(move || {
-                client.expect_close(false, 1012);
+                if let Some((mut poller, mut polled)) = poll {
+                    holds_for(DELAY * 3 / 2, "a request keeps the key in place", || {
+                        client.send(ClientFrame::text("a").encode());
+                        app.frame(true).unwrap() == (TEXT, b"a".to_vec())
+                    });
+                    polled.send("HTTP/1.1 204 No Content\r\n\r\n");
+                    assert_eq!(poller.response().status(), 204);
+                }
+                client.expect_close(false, 1001);
                 drop(client);
                 app.expect_close(true, 1012);
                 let waiting = [0, 1, 2].map(|entry| proxies.request(entry, key));
                 let is_waiting = || proxies.first_request(2, key).is_none();
-                let done = if let Some((mut client, mut polled)) = poll {
-                    close(app, &[]);
-                    holds_for(DELAY * 3 / 2, "a request holds the key", is_waiting);
-                    let done = Instant::now();
-                    polled.send("HTTP/1.1 204 No Content\r\n\r\n");
-                    assert_eq!(client.response().status(), 204);
-                    done
-                } else {
-                    holds_for(DELAY * 3 / 2, "a WebSocket holds the key", is_waiting);
-                    close(app, &[])
-                };
+                holds_for(DELAY * 3 / 2, "a WebSocket holds the key", is_waiting);
+                let done = close(app, &[]);
                 for mut client in waiting {
                     assert_eq!(client.response().body, "n3");
                 }
@@ -171,7 +171,7 @@ fn an_event_stream_ends_at_once_and_never_with_an_error_status() {
     let mut witness = proxies.websocket(1, key, 1);
 
     proxies.cluster.nodes[2].start();
-    assert_eq!(witness.read_close_frame().unwrap(), Some(1012));
+    assert_eq!(witness.read_close_frame().unwrap(), Some(1001));
     let released = Instant::now();
     for (mut client, mut app) in unanswered {
         client.expect_empty_event_stream();
@@ -205,7 +205,7 @@ fn a_substitute_event_stream_is_readable_from_any_origin_and_reveals_nothing() {
 }
 
 #[test]
-fn a_posted_event_stream_ends_at_once_but_keeps_its_errors() {
+fn a_response_that_is_no_get_event_stream_has_five_seconds_and_never_ends_cleanly() {
     let mut proxies = Proxies::reserve(2, &[DELAY_FLAG]).started();
     let key = proxies.key_of(1);
     let post = |entry| proxies.manual((entry, &key, 1), "POST", EVENTS);
@@ -214,21 +214,32 @@ fn a_posted_event_stream_ends_at_once_but_keeps_its_errors() {
         drop(app);
         assert_eq!(client.response().status(), 502);
     }
-    let streaming = [0, 1].map(post).map(|(mut client, mut app)| {
+    // Without `Accept`, a response is an ordinary one, whatever its type.
+    let get = |entry| proxies.manual((entry, &key, 1), "GET", "");
+    let streaming = [post(0), post(1), get(0), get(1)].map(|(mut client, mut app)| {
         app.send(format!("{EVENT_STREAM}{CHUNKED}\r\n"));
         assert_eq!(client.head().unwrap().status(), 200);
         (client, app)
     });
-    let unanswered = [0, 1].map(post);
+    let late = [post(0), post(1), get(0), get(1)];
+    let mut witness = proxies.websocket(1, &key, 1);
+
+    let start = Instant::now();
     proxies.cluster.signal(&[1], Signal::Terminate);
-    for (mut client, _app) in streaming {
-        assert_eq!(client.chunk().unwrap(), None);
+    assert_eq!(witness.read_close_frame().unwrap(), Some(1001));
+    for (mut client, mut app) in late {
+        app.send("HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nlate");
+        assert_eq!(client.response().body, "late");
     }
-    // Until the app responds with a stream, it is a request like any other.
-    for (mut client, mut app) in unanswered {
-        app.send("HTTP/1.1 204 No Content\r\n\r\n");
-        assert_eq!(client.response().status(), 204);
-    }
+    thread::scope(|scope| {
+        for mut end in streaming.into_iter().flat_map(<[_; 2]>::from) {
+            scope.spawn(move || {
+                // A last chunk would hide the cut.
+                end.expect_end();
+                assert_took(start, 5);
+            });
+        }
+    });
 }
 
 #[test]
@@ -299,14 +310,6 @@ fn a_released_key_is_closed_at_a_frame_boundary_and_reset_after_five_seconds() {
     let (finishing, stuck) = (routes.map(in_mid_frame), routes.map(in_mid_frame));
     let idle = routes.map(|(entry, key, app)| proxies.websocket(entry, key, app));
     let upgrading = routes.map(|route| proxies.manual(route, "GET", UPGRADE));
-    let polling = routes.map(|route| proxies.manual(route, "GET", ""));
-    // Without `Accept`, this is an ordinary response, whatever its type.
-    let downloads = routes.map(|route| {
-        let (mut client, mut app) = proxies.manual(route, "GET", "");
-        app.send(format!("{EVENT_STREAM}{CHUNKED}\r\n"));
-        assert_eq!(client.head().unwrap().status(), 200);
-        (client, app)
-    });
     let untouched = [(0, &*staying), (1, &*staying), (1, "")];
     let mut untouched = untouched.map(|(entry, key)| proxies.websocket(entry, key, 1));
     let (mut other_poll, mut other_app) = proxies.manual((0, &staying, 1), "GET", "");
@@ -315,7 +318,7 @@ fn a_released_key_is_closed_at_a_frame_boundary_and_reset_after_five_seconds() {
     proxies.cluster.nodes[2].start();
     proxies.wait_ring(&[0, 1, 2]);
     for mut socket in idle {
-        assert_eq!(socket.read_close_frame().unwrap(), Some(1012));
+        assert_eq!(socket.read_close_frame().unwrap(), Some(1001));
     }
     let mut waiting = proxies.request(0, key);
     for (mut client, mut app) in finishing {
@@ -324,21 +327,17 @@ fn a_released_key_is_closed_at_a_frame_boundary_and_reset_after_five_seconds() {
         app.expect(&up[50..]);
         app.expect_close(true, 1012);
         client.expect(&down[50..]);
-        client.expect_close(false, 1012);
+        client.expect_close(false, 1001);
     }
     for (mut client, mut app) in upgrading {
         app.send(format!("{SWITCH}\r\n"));
         assert_eq!(client.response().status(), 101);
-        client.expect_close(false, 1012);
+        client.expect_close(false, 1001);
         app.expect_close(true, 1012);
     }
-    for (mut client, mut app) in polling {
-        app.send("HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nlate");
-        assert_eq!(client.response().body, "late");
-    }
     let resets: Vec<_> = thread::scope(|scope| {
-        // Neither a Close in the middle of a frame, nor a last chunk that would hide the cut.
-        let ends = stuck.into_iter().chain(downloads).flat_map(<[_; 2]>::from);
+        // A Close must not follow in the middle of a frame.
+        let ends = stuck.into_iter().flat_map(<[_; 2]>::from);
         let readers = ends.map(|mut end| {
             scope.spawn(move || {
                 let is_reset = end.expect_end();
@@ -357,11 +356,7 @@ fn a_released_key_is_closed_at_a_frame_boundary_and_reset_after_five_seconds() {
     assert_eq!(waiting.response().body, "n3");
     assert!(proxies.first_request(2, key).unwrap() > start + 5 * SECOND + DELAY);
     assert_echoes(&mut proxies.websocket(0, key, 2));
-    assert_eq!(
-        resets[..4],
-        [true; 4],
-        "both ends of both WebSockets are reset"
-    );
+    assert_eq!(resets, [true; 4], "both ends of both WebSockets are reset");
 }
 
 #[test]

@@ -27,7 +27,7 @@ fn health_decides_who_gets_new_keys_and_only_a_refusing_app_loses_its_own() {
     }
     proxies.apps[refusing].refuse();
     for mut socket in released {
-        assert_eq!(socket.read_close_frame().unwrap(), Some(1012));
+        assert_eq!(socket.read_close_frame().unwrap(), Some(1001));
         assert_took(start, 5);
     }
     wait_until(scaled(TIMEOUT), "every node sees every app as down", || {
@@ -98,7 +98,7 @@ fn nodes_with_different_key_sources_join_with_a_warning() {
 
 #[test]
 fn sigterm_leaves_the_ring_then_releases_all_keys_and_then_leaves_the_cluster() {
-    let mut proxies = Proxies::reserve(2, &[DELAY_FLAG]).started();
+    let mut proxies = Proxies::reserve(2, &[DELAY_FLAG, "--allow-keyless"]).started();
     let (of_n1, of_n2) = (proxies.key_of(0), proxies.key_of(1));
     let new_key = proxies.keys_of(1).nth(1).unwrap();
     let routes = [
@@ -116,7 +116,7 @@ fn sigterm_leaves_the_ring_then_releases_all_keys_and_then_leaves_the_cluster() 
 
     proxies.cluster.signal(&[1], Signal::Terminate);
     for (mut client, mut app) in tunnels {
-        client.expect_close(false, 1012);
+        client.expect_close(false, 1001);
         app.expect_close(true, 1012);
     }
     for (mut client, _app) in streaming {
@@ -142,7 +142,7 @@ fn sigterm_leaves_the_ring_then_releases_all_keys_and_then_leaves_the_cluster() 
         ),
         (101, "upgrade")
     );
-    upgrading.expect_close(false, 1012);
+    upgrading.expect_close(false, 1001);
     drop((upgrading, upgraded));
     wait_for_status(proxies.node(0), "n2 is not in the ring: it is stopping");
     holds_for(DELAY, "n2 is a member, but not in the ring", || {
@@ -169,7 +169,7 @@ fn a_stopping_node_completes_deliveries_that_wait_for_its_own_handoff() {
         let key = proxies.key_of(1);
         let mut socket = proxies.websocket(0, &key, 1);
         proxies.cluster.signal(&[1], Signal::Terminate);
-        assert_eq!(socket.read_close_frame().unwrap(), Some(1012));
+        assert_eq!(socket.read_close_frame().unwrap(), Some(1001));
         drop(socket);
         wait_until(scaled(TIMEOUT), "the WebSocket is gone", || {
             proxies.node(1).metric("ringpost_proxy_websockets") == 0

@@ -36,10 +36,16 @@ pub struct Proxies {
 
 impl Proxies {
     /// Starts the apps, but not the nodes. The first key source is the query parameter `room`.
+    ///
+    /// The nodes are sidecars, so they declare a handoff delay unless `args` describes the app.
     pub fn reserve(count: usize, args: &[&str]) -> Self {
         let mut cluster = Cluster::reserve(count)
             .with(&["--key=query:room"])
             .with(args);
+        let declares = |arg: &&str| arg.starts_with("--handoff-delay") || *arg == "--stateless";
+        if !args.iter().any(declares) {
+            cluster = cluster.with(&["--handoff-delay=3s"]);
+        }
         let rooms = Rooms::default();
         let apps = cluster.nodes.iter_mut().map(|node| {
             let app = App::started(&node.id, free_addresses(cluster.ip)[0], rooms.clone());

@@ -152,7 +152,7 @@ fn the_app_can_listen_on_a_unix_socket(mut proxies: Proxies) {
     let start = Instant::now();
     fs::remove_file(&path).expect("the socket exists");
     for mut socket in sockets {
-        assert_eq!(socket.read_close_frame().expect("no error"), Some(1012));
+        assert_eq!(socket.read_close_frame().expect("no error"), Some(1001));
         assert_took(start, 5);
     }
     proxies.node(1).wait_for_log("the app refuses connections");

@@ -147,7 +147,12 @@ fn the_client_admin_and_peer_ports_use_tls() {
 
 #[test]
 fn connections_headers_and_handshakes_are_bounded() {
-    let mut proxies = Proxies::reserve(3, &["--exempt-networks=192.0.2.0/24", JSON_LOG]);
+    let flags = [
+        "--exempt-networks=192.0.2.0/24",
+        "--allow-keyless",
+        JSON_LOG,
+    ];
+    let mut proxies = Proxies::reserve(3, &flags);
     proxies.flag(0, "--max-connections=2");
     proxies.flag(1, "--max-connections-per-address=2");
     proxies.flag(2, "--max-header-bytes=8192");
@@ -196,7 +201,8 @@ fn connections_headers_and_handshakes_are_bounded() {
 #[test]
 fn behind_a_trusted_proxy_limits_apply_to_each_client_and_connections_may_idle() {
     let [counting, pacing, distrusting] = [0, 1, 2];
-    let mut proxies = Proxies::reserve(3, &["--handshake-timeout=1s", JSON_LOG]);
+    let flags = ["--handshake-timeout=1s", "--allow-keyless", JSON_LOG];
+    let mut proxies = Proxies::reserve(3, &flags);
     proxies.flag(counting, "--max-connections-per-address=2");
     proxies.flag(pacing, "--handshake-rate=1");
     proxies.flag(pacing, "--handshake-burst=2");

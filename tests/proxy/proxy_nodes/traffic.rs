@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use ringpost_testkit::raw_ws::{ClientFrame, RawWs, TEXT};
 use ringpost_testkit::wait::retry;
-use ringpost_testkit::{Rng, TIMEOUT, http, scaled};
+use ringpost_testkit::{Rng, TIMEOUT, http, scaled, wait_until};
 
 use crate::proxies::{Proxies, holder};
 use crate::rooms::Updates;
@@ -85,13 +85,30 @@ impl Traffic {
         })
     }
 
+    /// Waits until every client has had a further update acknowledged.
+    #[track_caller]
+    pub fn wait_served(&self) {
+        let start = Instant::now();
+        wait_until(scaled(TIMEOUT), "every client is served", || {
+            self.clients.iter().all(|(_, client)| {
+                let client = client.lock().expect(NO_PANIC);
+                client.last.as_ref().is_some_and(|last| last.1 > start)
+            })
+        });
+    }
+
+    /// Returns the updates of a room that an app has acknowledged.
+    pub fn acknowledged(&self, key: &str) -> Updates {
+        let clients = self.clients_of(key);
+        let updates = clients.flat_map(|it| it.lock().expect(NO_PANIC).updates.clone());
+        updates.collect()
+    }
+
     /// Asserts that each room contains all of its acknowledged updates. Returns their number.
     pub fn check_updates(&self, proxies: &Proxies) -> usize {
         let check = |key: String| {
             // An update precedes its acknowledgment, so read the acknowledgments first.
-            let clients = self.clients_of(&key);
-            let updates = clients.flat_map(|it| it.lock().expect(NO_PANIC).updates.clone());
-            let updates: Updates = updates.collect();
+            let updates = self.acknowledged(&key);
             // The room may be between two instances.
             let (app, kept) = retry(PACE, scaled(TIMEOUT), || {
                 let instance = proxies.rooms.instances(&key).pop_first();

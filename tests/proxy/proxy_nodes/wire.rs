@@ -44,6 +44,14 @@ impl Message {
         self.target().parse().expect("a status line")
     }
 
+    /// Returns whether a node has made this request itself, to see whether its app answers.
+    pub fn is_probe(&self) -> bool {
+        let mut names = self.headers.iter().map(|header| header.0.as_str());
+        self.line == "GET / HTTP/1.1"
+            && self.header("connection") == "close"
+            && names.all(|name| matches!(name, "host" | "connection"))
+    }
+
     /// Returns all values of a header, joined by commas.
     pub fn header(&self, name: &str) -> String {
         let found = self.headers.iter().filter(|header| header.0 == name);
