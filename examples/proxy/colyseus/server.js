@@ -1,5 +1,5 @@
-// A game in which every click scores a point. Games exist only in this process's memory, so its
-// node must run with `--key path:3,path:2 --rebalance never`.
+// A game in which every click scores a point. Games exist only in this process's memory. Its node
+// needs `--key path:3,path:2`.
 
 import {
   createEndpoint, createRouter, defineRoom, defineServer, generateId, matchMaker, Room,
@@ -52,6 +52,11 @@ class Game extends Room {
 
   onJoin({ sessionId }) {
     this.state.scores.set(sessionId, 0);
+  }
+
+  onDrop(client) {
+    // A node that stops also closes the connections that it forwards to other instances.
+    this.allowReconnection(client, 30);
   }
 
   onLeave({ sessionId }) {

@@ -16,19 +16,19 @@ const skip = platform.withoutCluster;
 /** A game, with its players and the scores that they should see. */
 class Game {
   players = [];
+  /** The close codes of the connections that players lost, whether or not they came back. */
   disconnects = [];
   #scores = {};
 
   static async create(t, node) {
     const { data } = await clientOf(node).http.post("/games");
     const game = Object.assign(new Game(), { id: data.roomId, host: node });
-    t.after(() => game.players.forEach((player) => player.connection.close()));
+    t.after(() => game.players.forEach(quit));
     return game;
   }
 
-  async join(node) {
-    const player = await clientOf(node).joinById(this.id);
-    player.reconnection.enabled = false;
+  async join(client) {
+    const player = await client.joinById(this.id);
     player.onDrop((code) => this.disconnects.push(code));
     player.onLeave((code) => this.disconnects.push(code));
     this.players.push(player);
@@ -48,6 +48,11 @@ class Game {
 
 const clientOf = (node) => new Client(`http://127.0.0.1:${node.port}`);
 
+function quit(player) {
+  player.reconnection.enabled = false;
+  player.connection.close();
+}
+
 test("games survive a new node, which hosts new games", { skip }, async (t) => {
   const cluster = await Cluster.start(t, colyseus);
   const nodeAt = (index) => cluster.nodes[index % cluster.nodes.length];
@@ -57,7 +62,7 @@ test("games survive a new node, which hosts new games", { skip }, async (t) => {
 
   const running = await createGames();
   for (const [index, game] of running.entries()) {
-    await Promise.all([game.join(nodeAt(index)), game.join(nodeAt(index + 1))]);
+    await Promise.all([index, index + 1].map((at) => game.join(clientOf(nodeAt(at)))));
   }
   await playRound(running);
   // Nobody has joined these yet, so only the server's own request keeps their IDs in place.
@@ -70,13 +75,39 @@ test("games survive a new node, which hosts new games", { skip }, async (t) => {
   await Promise.all([play(), cluster.add(1).finally(() => (hasJoined = true))]);
 
   const games = [...empty, ...running, ...(await createGames())];
-  for (const game of games) await Promise.all(cluster.nodes.map((node) => game.join(node)));
+  for (const game of games) await Promise.all(cluster.nodes.map((node) => game.join(clientOf(node))));
   await playRound(games);
   for (const game of games) {
     assert.equal(await cluster.holderOf(game.id), game.host, `${game.id} is where it was created`);
     assert.deepEqual(game.disconnects, []);
   }
   assert.ok(games.some((game) => game.host.id === "n4"));
+});
+
+test("games survive when a node that forwards their players stops", { skip }, async (t) => {
+  const cluster = await Cluster.start(t, colyseus);
+  const [forwarder, ...hosts] = cluster.nodes;
+  const games = await Promise.all([...hosts, ...hosts].map((node) => Game.create(t, node)));
+  const playRound = () => Promise.all(games.map((game) => game.playRound()));
+
+  // The load balancer sends every player through one node, and their reconnects through the others.
+  cluster.nodes = [forwarder];
+  const client = new Client(`http://${cluster.address}`);
+  for (const game of games) await Promise.all([game.join(client), game.join(client)]);
+  cluster.nodes = [forwarder, ...hosts];
+  await playRound();
+
+  const players = games.flatMap((game) => game.players);
+  const mayReconnect = (player) => Date.now() - player.joinedAtTime > player.reconnection.minUptime;
+  await until("the players have been there long enough to reconnect", () => players.every(mayReconnect));
+  let reconnects = 0;
+  for (const player of players) player.onReconnect(() => reconnects++);
+  await cluster.stop(forwarder);
+  await until("every player is back", () => reconnects === players.length);
+
+  // The scores include the first round, so everyone has kept their seat.
+  await playRound();
+  for (const game of games) assert.deepEqual(game.disconnects, [1001, 1001]);
 });
 
 test("an odd URL cannot join a game under another key", { skip }, async (t) => {

@@ -12,6 +12,8 @@ const skip = platform.withoutCluster || withoutJava();
 class User {
   received = [];
   connections = 0;
+  /** The close codes of the connections that it has lost. */
+  closes = [];
   #socket;
 
   constructor(t, address, name) {
@@ -23,7 +25,7 @@ class User {
         .on("open", () => this.connections++)
         .on("message", (line) => this.received.push(String(line)))
         .on("error", () => {})
-        .on("close", () => setTimeout(connect, 100));
+        .on("close", (code) => (this.closes.push(code), setTimeout(connect, 100)));
     };
     connect();
     t.after(() => ((isOver = true), this.#socket.terminate()));
@@ -87,6 +89,8 @@ test("a customer and two agents keep talking while the customer moves", { skip }
     assert.ok(customer.connections > connections, `the customer connected ${label}`);
     connections = customer.connections;
   });
+
+  assert.equal(customer.closes[0], 1001);
 
   // A move can lose messages, but those from one connection arrive in order, and at most once.
   for (const { received } of users) {

@@ -133,7 +133,10 @@ export class Cluster {
   #app;
   #started = 0;
 
-  /** `app` has the value of `--key`, a `command`, and optionally more `flags`, `cwd` and `env`. */
+  /**
+   * `app` has the value of `--key`, a `command`, and optionally more `flags`, its `cwd` and `env`,
+   * and its exit `status` after SIGTERM, if that is not 0.
+   */
   static async start(t, app, size = 3) {
     const cluster = new Cluster();
     cluster.#t = t;
@@ -181,11 +184,11 @@ export class Cluster {
     return added;
   }
 
-  /** Signals a node, and waits until the others have dropped it. After SIGTERM, it must succeed. */
+  /** Signals a node, and waits until the others have dropped it. */
   async stop(node, signal = "SIGTERM") {
     this.nodes = this.nodes.filter((other) => other !== node);
     const [code] = await node.process.stop(signal);
-    if (signal === "SIGTERM") assert.equal(code, 0, `the exit status of ${node.id}`);
+    if (signal === "SIGTERM") assert.equal(code, this.#app.status ?? 0, `${node.id}'s exit status`);
     await agreement(this.nodes.map(({ admin }) => admin));
   }
 

@@ -5,7 +5,7 @@ import { test } from "node:test";
 import { WebSocket } from "ws";
 
 import { socketIo } from "./examples.js";
-import { browser, Cluster, platform, until } from "./harness.js";
+import { browser, Cluster, handshake, platform, until } from "./harness.js";
 
 const skip = platform.withoutBrowser;
 
@@ -29,11 +29,11 @@ test("a room stays together over polling and WebSockets while it moves", { skip 
     await page.evaluate((name) => setInterval(() => socket.emit("chat", name), 200), name);
   }
 
-  await cluster.changeThreeTimes(room, async (label) => {
+  await cluster.changeThreeTimes(room, async (label, hasMoved) => {
     for (const member of members) {
       const { name, transport, page } = member;
       const newSession = () => page.evaluate((old) => socket.id !== old && socket.id, member.id);
-      member.id = await until(`${name} has a new session ${label}`, newSession);
+      if (hasMoved) member.id = await until(`${name} has a new session ${label}`, newSession);
       await page.getByText(`In ${room} over ${transport}`).waitFor();
     }
     for (const { name, page } of members) {
@@ -48,7 +48,7 @@ test("a room stays together over polling and WebSockets while it moves", { skip 
 });
 
 test("an odd URL cannot open a second copy", { skip: platform.withoutCluster }, async (t) => {
-  const { address } = await Cluster.start(t, socketIo, 2);
+  const { address, nodes } = await Cluster.start(t, socketIo, 2);
   /** Returns the server's response to a Socket.IO CONNECT packet. */
   const connect = async (query) => {
     const socket = new WebSocket(`ws://${address}/socket.io/?EIO=4&transport=websocket&${query}`);
@@ -59,8 +59,10 @@ test("an odd URL cannot open a second copy", { skip: platform.withoutCluster }, 
     return String(packet);
   };
   assert.match(await connect("room=%EF%BF%BD"), /^40/);
-  // The server decodes the first as the room above, and the node finds no key in the others.
-  for (const query of ["room=%FF", "room=", "other=lobby"]) {
-    assert.match(await connect(query), /^44.*wrong key/, query);
+  // The server decodes this as the room above.
+  assert.match(await connect("room=%FF"), /^44.*wrong key/);
+  for (const keyless of ["room=", "other=lobby"]) {
+    const path = `/socket.io/?EIO=4&transport=websocket&${keyless}`;
+    assert.equal(await handshake(nodes[0].port, path), 400, keyless);
   }
 });

@@ -67,7 +67,10 @@ test("an odd URL cannot open a second copy", { skip: platform.withoutCluster }, 
   for (const path of ["/notes", "/%6Eotes?a", "/a%2Fb", "/%EF%BF%BD"]) {
     assert.equal(await handshake(port, path), 101, path);
   }
-  for (const path of ["/a/b", "/a/../notes", "//notes", "/", "/%FF"]) {
-    assert.equal(await handshake(port, path), 403, path);
+  // The node rejects these, which have no key or an ambiguous one.
+  for (const path of ["/a/../notes", "//notes", "/"]) {
+    assert.equal(await handshake(port, path), 400, path);
   }
+  // The server rejects these, whose document is not their key.
+  for (const path of ["/a/b", "/%FF"]) assert.equal(await handshake(port, path), 403, path);
 });
