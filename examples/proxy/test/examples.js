@@ -2,12 +2,25 @@
 
 import { execFileSync } from "node:child_process";
 
-import { scratch, TOMCAT } from "./harness.js";
+import { PYTHON, scratch, TOMCAT } from "./harness.js";
 
 export const colyseus = {
   key: "path:3,path:2",
   command: [process.execPath, "colyseus/server.js"],
 };
+
+export const fastapi = {
+  key: "path:2",
+  // uvicorn ignores PORT.
+  command: ["sh", "-c", `exec "$0" -m uvicorn --app-dir fastapi --port "$PORT" main:app`, PYTHON],
+};
+
+export const hocuspocus = {
+  key: "query:doc",
+  command: [process.execPath, "hocuspocus/server.js"],
+};
+
+export const socketIoLists = { key: "query:room", command: ["npm", "start"] };
 
 export const socketIo = {
   key: "query:room",
@@ -28,5 +41,6 @@ export function desk(t, version) {
   const command = ["java", "-XX:TieredStopAtLevel=1", "Main"];
   // The default of two minutes is too slow for a test.
   const flags = ["--stateless", "--rebalance=2s"];
-  return { key: "query:user", flags, command, cwd, env };
+  // The JVM handles SIGTERM, and then exits with 143.
+  return { key: "query:user", flags, command, cwd, env, status: 143 };
 }
