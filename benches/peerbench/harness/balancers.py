@@ -1,6 +1,6 @@
 """Puts `ringpost proxy`, nginx or HAProxy in front of stateful apps, as an operator would.
 
-Ringpost has a node beside each app, and clients connect to any of them. nginx and HAProxy are one
+Each app is run by a Ringpost node, and clients connect to any of them. nginx and HAProxy are one
 process in front of all apps. Each class keeps `cluster.nodes` up to date for the clients.
 """
 
@@ -8,19 +8,23 @@ import json
 import re
 from collections import defaultdict
 from pathlib import Path
+from subprocess import Popen
 
 from . import machine, proxies
+from .cluster import Address
 from .systems import RINGPOST, get
 
 
 class Direct:
     """No proxy at all, for the control. It also defines the interface. Apps are given by address."""
 
-    def __init__(self, cluster, rebalance):
+    def __init__(self, cluster):
         self.cluster = cluster
-        self.rebalance = rebalance
-        # The processes that run on each app's machine, and would crash with it.
-        self.sidecars = defaultdict(list)
+
+    def start(self, app: Address, command: list[object]) -> Popen[bytes]:
+        """Starts an app, and returns the process that a platform would supervise."""
+        self.cluster.unmeasured.append(self.cluster.start_server(*command))
+        return self.cluster.unmeasured[-1]
 
     def route(self, apps):
         """Is called after apps have started or stopped, with those that now run."""
@@ -31,28 +35,32 @@ class Direct:
 
 
 class Ringpost(Direct):
+    """Runs each app as the command of a node, with the default settings unless `flags` is changed."""
+
     program = RINGPOST
 
-    def __init__(self, cluster, rebalance):
-        super().__init__(cluster, rebalance)
+    def __init__(self, cluster):
+        super().__init__(cluster)
+        self.flags = []
         # A node that restarts keeps its addresses, and therefore its name.
         self.addresses = defaultdict(lambda: proxies.NodeAddresses(*(cluster.new_address() for _ in range(3))))
+        # The apps in the ring, which are a new node's seeds.
+        self.serving = []
+
+    def start(self, app: Address, command: list[object]) -> Popen[bytes]:
+        seeds = [self.addresses[other].peer for other in self.serving]
+        self.serving = self.serving or [app]
+        return proxies.start_ringpost(self.cluster, self.addresses[app], app, seeds, [*self.flags, "--", *command])
 
     def route(self, apps):
-        seeds = [self.addresses[app].peer for app in apps if self.sidecars[app]]
-        for app in apps:
-            if not self.sidecars[app]:
-                flags = [f"--rebalance={self.rebalance}"]
-                self.sidecars[app] = [proxies.start_ringpost(self.cluster, self.addresses[app], app, seeds, flags)]
-                seeds = seeds or [self.addresses[app].peer]
         for app in apps:
             proxies.wait_for_ring(self.cluster, self.addresses[app].admin, lambda members: members == len(apps))
+        self.serving = list(apps)
         self.cluster.nodes = [self.addresses[app].client for app in apps]
 
     def drain(self, apps):
         leaving = [self.addresses[app].client for app in apps]
         self.cluster.nodes = [node for node in self.cluster.nodes if node not in leaving]
-        self.cluster.stop([node for app in apps for node in self.sidecars.pop(app)])
 
     def holds(self):
         return sum(json.loads(get(node.admin, "/v1/cluster"))["holds"] for node in self.addresses.values())
@@ -63,8 +71,8 @@ class Nginx(Direct):
 
     program = proxies.Nginx.program
 
-    def __init__(self, cluster, rebalance):
-        super().__init__(cluster, rebalance)
+    def __init__(self, cluster):
+        super().__init__(cluster)
         cluster.nodes = [cluster.new_address()]
         self.nginx = proxies.Nginx(cluster, tls=False)
 
@@ -86,8 +94,8 @@ class HAProxy(Direct):
 
     program = proxies.HAProxy.program
 
-    def __init__(self, cluster, rebalance):
-        super().__init__(cluster, rebalance)
+    def __init__(self, cluster):
+        super().__init__(cluster)
         cluster.nodes = [cluster.new_address()]
         self.api = cluster.new_address()
         self.known = set()

@@ -59,6 +59,8 @@ class Cluster:
         self.created = time.monotonic()
         self.folder = folder
         self.servers = []
+        # The servers whose CPU time and memory are not counted: the apps behind a proxy.
+        self.unmeasured = []
         self.generators = []
         self._killed = []
         self._client_flags = [f"--protocol={protocol}"]
@@ -83,13 +85,13 @@ class Cluster:
         self.servers.append(server)
         return server
 
-    def kill(self, processes):
-        """Sends SIGKILL to each process and its children, and waits for the former."""
-        for pid in _pids(processes):
+    def kill(self, processes, victims=machine.with_descendants):
+        """Sends SIGKILL to the `victims` of each process's ID, and waits until the processes have exited."""
+        for pid in _pids(processes, victims):
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
         for process in processes:
-            process.wait()
+            process.wait(TIMEOUT_SECONDS)
         self._killed += processes
 
     def stop(self, processes):
@@ -134,12 +136,14 @@ class Cluster:
         self.wait_until(f"{address} is listening", listens)
 
     def cpu_seconds(self):
-        self._check_servers()
-        return sum(map(machine.cpu_seconds, _pids(self.servers)))
+        return sum(map(machine.cpu_seconds, self._measured_pids()))
 
     def resident_bytes(self):
+        return sum(map(machine.resident_bytes, self._measured_pids()))
+
+    def _measured_pids(self) -> list[int]:
         self._check_servers()
-        return sum(map(machine.resident_bytes, _pids(self.servers)))
+        return _pids([server for server in self.servers if server not in self.unmeasured], machine.with_children)
 
     def _check_servers(self):
         for index, server in enumerate(self.servers):
@@ -148,8 +152,8 @@ class Cluster:
                 raise BenchError(f"{Path(server.args[0]).name} exited with {server.returncode}:\n{log[-1000:]}")
 
 
-def _pids(processes):
-    return [pid for process in processes if process.poll() is None for pid in machine.with_children(process.pid)]
+def _pids(processes, expand):
+    return [pid for process in processes if process.poll() is None for pid in expand(process.pid)]
 
 
 @contextmanager

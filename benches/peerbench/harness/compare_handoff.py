@@ -3,13 +3,14 @@
 import asyncio
 import sys
 import time
+from argparse import Namespace
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from functools import partial
 from http.client import HTTPConnection
 
 from . import BenchError, machine, report, room_app
-from .balancers import BALANCERS, Direct, Nginx, Ringpost
+from .balancers import BALANCERS, Direct, HAProxy, Nginx, Ringpost
 from .cluster import TIMEOUT_SECONDS
 from .proxies import choose
 from .results import Case, Results
@@ -26,12 +27,13 @@ WARMUP_REQUESTS = 1000
 class Deployment:
     """The apps of one run, and the proxy in front of them."""
 
-    def __init__(self, cluster, balancer, size):
+    def __init__(self, cluster, balancer, size, app_arguments):
         self.cluster = cluster
         self.balancer = balancer
         self.store = cluster.folder / "store"
         self.store.mkdir()
-        # The process of each running app, by address.
+        self.app_arguments = [self.store, *app_arguments]
+        # The process of each running app, or of the `ringpost proxy` that runs it, by address.
         self.apps = {}
         self.add(size)
 
@@ -40,7 +42,8 @@ class Deployment:
 
     def start(self, apps):
         for app in apps:
-            self.apps[app] = self.cluster.start_server(sys.executable, "-I", room_app.__file__, *app, self.store)
+            command = [sys.executable, "-I", room_app.__file__, *app, *self.app_arguments]
+            self.apps[app] = self.balancer.start(app, command)
         for app in apps:
             self.cluster.wait_for_listener(app)
         self.balancer.route(self.apps)
@@ -52,9 +55,9 @@ class Deployment:
         if self.apps:
             self.balancer.route(self.apps)
 
-    def kill(self, app):
-        """Nobody tells the proxy, or the clients."""
-        self.cluster.kill([*self.balancer.sidecars.pop(app, []), self.apps.pop(app)])
+    def kill(self, victims):
+        """Kills processes of the last instance. Nobody tells the proxy, or the clients."""
+        self.cluster.kill([self.apps.popitem()[1]], victims)
 
 
 def _under_load(cluster, options, *steps, one_sleeps=False):
@@ -83,8 +86,12 @@ def _under_load(cluster, options, *steps, one_sleeps=False):
 
 
 def add_node(cluster, options):
-    figures = _under_load(cluster, options, lambda: cluster.deployment.add(1))
-    if isinstance(cluster.deployment.balancer, Ringpost) and not figures["moved"]:
+    return _under_load(cluster, options, lambda: cluster.deployment.add(1))
+
+
+def add_node_and_rebalance(cluster, options):
+    figures = add_node(cluster, options)
+    if not figures["moved"]:
         raise BenchError("no room moved to the new node, so none could have lost an update")
     return figures
 
@@ -99,26 +106,29 @@ def rolling_deploy(cluster, options):
     return _under_load(cluster, options, *(partial(restart, app) for app in deployment.apps))
 
 
+def deploy_app_that_saves_on_exit(cluster, options):
+    return rolling_deploy(cluster, options)
+
+
 def scale_out_and_in(cluster, options):
     deployment = cluster.deployment
     return _under_load(cluster, options, lambda: deployment.add(6), lambda: deployment.stop([*deployment.apps][2:]))
 
 
-def add_node_without_rebalancing(cluster, options):
-    return _under_load(cluster, options, lambda: cluster.deployment.add(1))
-
-
 def move_with_sleeping_clients(cluster, options):
-    """Rooms move for both reasons: a node joins, and then another stops."""
+    """A node joins, and then another stops."""
     deployment = cluster.deployment
     steps = (lambda: deployment.add(1), lambda: deployment.stop([*deployment.apps][:1]))
     return _under_load(cluster, options, *steps, one_sleeps=True)
 
 
-def kill_node(cluster, options):
-    deployment = cluster.deployment
+def kill_node(cluster, options, victims=machine.with_descendants):
     # A crash loses the unsaved updates behind any proxy, so they are not a fault.
-    return _under_load(cluster, options, lambda: deployment.kill([*deployment.apps][-1])) | {"faults": {}}
+    return _under_load(cluster, options, lambda: cluster.deployment.kill(victims)) | {"faults": {}}
+
+
+def kill_app(cluster, options):
+    return kill_node(cluster, options, lambda pid: machine.with_descendants(pid)[-1:])
 
 
 def idle_holds(cluster, options):
@@ -133,35 +143,54 @@ def idle_holds(cluster, options):
     def bytes_after(keys):
         with ThreadPoolExecutor(HOLD_CONNECTIONS) as pool:
             list(pool.map(request, (keys[first::HOLD_CONNECTIONS] for first in range(HOLD_CONNECTIONS))))
-        return cluster.resident_bytes() - sum(machine.resident_bytes(app.pid) for app in deployment.apps.values())
+        return cluster.resident_bytes()
 
     deployment = cluster.deployment
     before, after = bytes_after([0] * WARMUP_REQUESTS), bytes_after(range(options.holds))
     return {"mb": (after - before) / 1e6, "faults": {"holds missing": options.holds - deployment.balancer.holds()}}
 
 
-# Table rows, as (title, measurement, apps at the start, whether Ringpost rebalances, result key).
+# Table rows, as (title, measurement, apps at the start, result key).
 ROWS = [
-    ("Updates lost: fourth node added", add_node, 3, True, "lost"),
-    ("Updates lost: rolling deploy", rolling_deploy, 3, True, "lost"),
-    ("Updates lost: 2 to 8 to 2 nodes", scale_out_and_in, 2, True, "lost"),
-    ("Clients disconnected by a new node, with `never`, %", add_node_without_rebalancing, 3, False, "disconnected"),
-    ("Longest pause of a moved room while one client sleeps, s", move_with_sleeping_clients, 3, True, "pause"),
-    ("Node killed: time until its keys are served, s", kill_node, 3, True, "pause"),
-    ("Memory for {holds:,} idle holds, MB", idle_holds, 1, False, "mb"),
+    ("Updates lost: fourth node added", add_node, 3, "lost"),
+    ("Updates lost: fourth node added, with `--rebalance`", add_node_and_rebalance, 3, "lost"),
+    ("Updates lost: rolling deploy", rolling_deploy, 3, "lost"),
+    ("Updates lost: rolling deploy, saving only on SIGTERM", deploy_app_that_saves_on_exit, 3, "lost"),
+    ("Updates lost: 2 to 8 to 2 nodes", scale_out_and_in, 2, "lost"),
+    ("Clients disconnected by a new node, %", add_node, 3, "disconnected"),
+    ("Longest pause of a moved room while one client sleeps, s", move_with_sleeping_clients, 3, "pause"),
+    ("App killed: time until its keys are served, s", kill_app, 3, "pause"),
+    ("Node killed: time until its keys are served, s", kill_node, 3, "pause"),
+    ("Memory for {holds:,} idle holds, MB", idle_holds, 1, "mb"),
 ]
+# The cells that have no measurement, and their text.
+OMITTED = {
+    (add_node_and_rebalance, Nginx): "no such option",
+    (add_node_and_rebalance, HAProxy): "no such option",
+    (idle_holds, Nginx): "no table",
+}
 
 
 def add_options(parser):
-    parser.set_defaults(runs=3, minutes=3, warmup=2, seconds=8)
+    parser.set_defaults(runs=3, minutes=6, warmup=2, seconds=8)
     parser.add_argument("--systems", nargs="+", choices=BALANCERS, help="systems to measure")
     parser.add_argument("--rooms", type=int, default=120, help="number of rooms, with two clients each")
     parser.add_argument("--holds", type=int, default=100_000, help="number of idle holds, up to the default")
 
 
-def _case(product, measurement, size, rebalance):
+def _rebalance_flags(options: Namespace) -> list[str]:
+    # Short enough that all rooms move, and are served again, before the run ends.
+    period = f"{options.seconds / 2 * 1000:.0f}ms".replace("000ms", "s")
+    return ["--handoff-delay=3s", f"--rebalance={period}"]
+
+
+def _case(product, measurement, size, options):
     def start(cluster):
-        cluster.deployment = Deployment(cluster, product(cluster, rebalance), size)
+        balancer = product(cluster)
+        if measurement is add_node_and_rebalance:
+            balancer.flags = _rebalance_flags(options)
+        app_arguments = ["on-exit"] if measurement is deploy_app_that_saves_on_exit else []
+        cluster.deployment = Deployment(cluster, balancer, size, app_arguments)
 
     programs = () if product is Direct else (product.program,)
     return Case(System(programs[0].name if programs else "No proxy", "rooms", start, programs), 0, measurement)
@@ -169,15 +198,13 @@ def _case(product, measurement, size, rebalance):
 
 def main(options):
     products, skipped = choose(BALANCERS, options.systems)
-    # Short enough that all rooms move, and are served again, before the next step.
-    rebalance = f"{options.seconds / 2 * 1000:.0f}ms".replace("000ms", "s")
     cases = {
-        (measurement, product): _case(product, measurement, size, rebalance if rebalances else "never")
-        for _, measurement, size, rebalances, _ in ROWS
+        (measurement, product): _case(product, measurement, size, options)
+        for _, measurement, size, _ in ROWS
         for product in products
-        if (measurement, product) != (idle_holds, Nginx)
+        if (measurement, product) not in OMITTED
     }
-    control = _case(Direct, rolling_deploy, 1, None)
+    control = _case(Direct, rolling_deploy, 1, options)
     # Creating holds takes all the CPU that it can get, so it runs alone, and only once.
     busy = [case for case in cases.values() if case.measurement is idle_holds]
     results = Results()
@@ -186,17 +213,21 @@ def main(options):
         results.run(case, options)
 
     def cell(case, figure):
-        return report.cell(results.spread(case, figure)) if case else "no table"
+        return report.cell(results.spread(case, figure))
 
-    rows = [
-        [title.format(holds=options.holds), *(cell(cases.get((measurement, product)), figure) for product in products)]
-        for title, measurement, _, _, figure in ROWS
-    ]
+    def row(title, measurement, figure):
+        keys = [(measurement, product) for product in products]
+        return [title.format(holds=options.holds), *(OMITTED.get(key) or cell(cases[key], figure) for key in keys)]
+
+    rows = [row(title, measurement, figure) for title, measurement, _, figure in ROWS]
     programs = [product.program for product in products]
-    moved = ", ".join(f"{product.program.name} {cell(cases[add_node, product], 'moved')}" for product in products)
+    moved = [f"{product.program.name} {cell(cases[add_node, product], 'moved')}" for product in products]
+    if rebalanced := cases.get((add_node_and_rebalance, Ringpost)):
+        moved.append(f"Ringpost with `--rebalance` {cell(rebalanced, 'moved')}")
+    flags = " ".join(_rebalance_flags(options))
     notes = [
-        f"- Ringpost ran with `--rebalance {rebalance}`, so that rooms move during the run, except with `never`.",
-        f"- Rooms that reached the fourth node, %: {moved}.",
+        f"- Ringpost ran the app as its command, with default settings, except for `{flags}` in one row.",
+        f"- Rooms that reached the fourth node, %: {', '.join(moved)}.",
         f"- Control: the app alone lost {cell(control, 'lost')} of {cell(control, 'acknowledged')} updates.",
         "- Updates that a killed app had not saved are lost behind any proxy, and are not counted.",
     ]

@@ -70,7 +70,7 @@ class Deployment:
             return self.connect(key, sockets)[1]
 
     def keys_of_last_node(self):
-        """Tries unused keys, because Ringpost keeps the others where they are for a while."""
+        """Tries unused keys, because Ringpost keeps the others where they are."""
         return [key for key in islice(self.unused_keys, FAILOVER_KEYS) if self.app_of(key) == str(self.last_app)]
 
 

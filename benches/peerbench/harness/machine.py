@@ -5,6 +5,7 @@ import platform
 import re
 import subprocess
 import time
+from contextlib import suppress
 from pathlib import Path
 
 
@@ -12,9 +13,24 @@ def _bytes(path, field):
     return int(re.search(rf"^{field}:\s+(\d+) kB", Path(path).read_text(), re.MULTILINE)[1]) * 1024
 
 
-def with_children(pid):
-    """Returns the IDs of a process and of its direct children, such as the workers of nginx."""
-    return [pid, *map(int, Path(f"/proc/{pid}/task/{pid}/children").read_text().split())]
+def with_children(pid: int) -> list[int]:
+    """Returns the IDs of a process and of its direct children.
+
+    Those are all of a server's own processes: the workers of nginx, or the node of a `ringpost proxy`
+    that runs a command. The command is a grandchild.
+    """
+    found = [pid]
+    # A child is listed under the thread that started it, and threads may exit at any time.
+    with suppress(FileNotFoundError, ProcessLookupError):
+        for thread in os.listdir(f"/proc/{pid}/task"):
+            with suppress(FileNotFoundError, ProcessLookupError):
+                found += map(int, Path(f"/proc/{pid}/task/{thread}/children").read_text().split())
+    return found
+
+
+def with_descendants(pid: int) -> list[int]:
+    """Returns the IDs of a process and of all its descendants, parents first."""
+    return [pid, *(found for child in with_children(pid)[1:] for found in with_descendants(child))]
 
 
 def cpu_seconds(pid):

@@ -75,7 +75,7 @@ class NodeAddresses(NamedTuple):
 
 
 def start_ringpost(cluster, node, app, seeds, flags):
-    """Without seeds, the node starts a ring at once. As its own seed, it would wait 10 s."""
+    """Without seeds, the node starts a ring at once. As its own seed, it would wait for others."""
     ports = [f"--listen={node.client}", f"--peer-listen={node.peer}", f"--admin-listen={node.admin}"]
     command = [os.environ["RINGPOST_BIN"], "proxy", f"--upstream={app}", "--key=query:key", "--threads=1"]
     join = [f"--seeds={','.join(map(str, seeds))}"] if seeds else []
@@ -95,7 +95,10 @@ class Ringpost:
 
     def __init__(self, cluster, tls, large=False):
         self.cluster = cluster
-        self.flags = [f"--cluster-secret-file={cluster.write('secret', secrets.token_hex())}"] if tls else []
+        # The nodes are sidecars, because the entry node has no app. A sidecar must declare its delay.
+        self.flags = ["--handoff-delay=3s"]
+        if tls:
+            self.flags.append(f"--cluster-secret-file={cluster.write('secret', secrets.token_hex())}")
         self.peers, self.admins = [], []
         self.entry = None
 

@@ -1,8 +1,10 @@
-"""A stateful WebSocket app for the handoff comparison. Usage: room_app.py HOST PORT STORE
+"""A stateful WebSocket app for the handoff comparison. Usage: room_app.py HOST PORT STORE [on-exit]
 
 It loads a room on its first socket, acknowledges each update at once, and saves the room
 periodically and after its last socket. The store is a directory that all instances share, with one
 file per room. A save overwrites the file, so two open copies of a room lose each other's updates.
+
+With `on-exit`, it never unloads a room, and saves only on SIGTERM.
 """
 
 import asyncio
@@ -45,8 +47,9 @@ def load(store, room):
 
 
 class App:
-    def __init__(self, store):
+    def __init__(self, store, saves_early):
         self.store = store
+        self.saves_early = saves_early
         self.rooms = {}
         self.sockets = Counter()
 
@@ -55,7 +58,8 @@ class App:
         async with await asyncio.start_server(self._serve, host, port, backlog=1024):
             while True:
                 await asyncio.sleep(SAVE_INTERVAL_SECONDS)
-                self._save(self.rooms)
+                if self.saves_early:
+                    self._save(self.rooms)
 
     def _stop(self):
         # The best case for any proxy: no socket closes, and none is refused, until all is saved.
@@ -95,11 +99,11 @@ class App:
             # The socket counts until now, so a client that returns meanwhile finds the room loaded.
             await asyncio.sleep(SAVE_SECONDS)
             self.sockets[room] -= 1
-            if not self.sockets[room]:
+            if self.saves_early and not self.sockets[room]:
                 self._save([room])
                 del self.rooms[room]
 
 
 if __name__ == "__main__":
-    host, port, store = sys.argv[1:]
-    asyncio.run(App(Path(store)).run(host, int(port)))
+    host, port, store, *mode = sys.argv[1:]
+    asyncio.run(App(Path(store), saves_early=mode != ["on-exit"]).run(host, int(port)))

@@ -2,6 +2,7 @@
 
 import os
 import struct
+import subprocess
 import sys
 import time
 import unittest
@@ -60,6 +61,16 @@ class Tests(unittest.TestCase):
     def test_cpu_seconds_matches_the_process_clock(self):
         times = [time.process_time(), machine.cpu_seconds(os.getpid()), time.process_time()]
         self.assertEqual(times, sorted(times))
+
+    def test_a_child_is_measured_whichever_thread_started_it_but_a_grandchild_is_not(self):
+        script = "import os, threading; threading.Thread(target=os.system, args=['echo $$; cat; true']).start()"
+        with subprocess.Popen([sys.executable, "-c", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as parent:
+            shell = int(parent.stdout.readline())
+            # An echo proves that `cat` is running.
+            os.write(parent.stdin.fileno(), b"\n")
+            parent.stdout.readline()
+            self.assertEqual(machine.with_children(parent.pid), [parent.pid, shell])
+            self.assertEqual(len(machine.with_descendants(parent.pid)), 3)
 
     def test_the_plan_respects_memory_and_file_limits(self):
         with (
