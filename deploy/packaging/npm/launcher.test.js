@@ -83,7 +83,7 @@ async function failure(...nodeOptions) {
 }
 
 test("forwards the arguments, stdin and exit code", deadline, async () => {
-  const args = ["--help", "two words", "$HOME", ""];
+  const args = ["--help", "two words", "$HOME", "", "--", "node", "--", "--version"];
   const { child, report } = await start(launcher, args);
   assert.deepEqual(report.args, args);
   child.stdin.write("7");
