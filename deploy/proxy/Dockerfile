@@ -1,46 +1,27 @@
 # syntax=docker/dockerfile:1
 
-# The sidecar image, whose binary has only `ringpost proxy` and the commands that work with it.
-# Build it from the repository's root: docker build -f deploy/proxy/Dockerfile .
+# Adds Ringpost to the image of your server. Adjust `--key` and `CMD`, and build it as ../README.md
+# describes, or append everything from the first `COPY` to your own Dockerfile.
+ARG APP_IMAGE=registry.example/my-server:1
+FROM ${APP_IMAGE}
 
-# Override this to use a mirror, or another Debian-based image that has rustup.
-ARG RUST_IMAGE=docker.io/library/rust:1-bookworm
-
-FROM ${RUST_IMAGE} AS build
-RUN apt-get update -q \
- && apt-get install -yq --no-install-recommends musl-tools \
- && rustup target add "$(uname -m)-unknown-linux-musl"
-WORKDIR /src
-COPY . .
-# Cache mounts are not part of the image, so copy the binary out of the target directory.
-RUN --mount=type=cache,target=/usr/local/cargo/registry \
-    --mount=type=cache,target=/src/target \
-    arch=$(uname -m) \
- && env "CC_${arch}_unknown_linux_musl=musl-gcc" \
-    cargo build --release --locked --package ringpost --no-default-features --features proxy --target "$arch-unknown-linux-musl" \
- && install -m 0755 "target/$arch-unknown-linux-musl/release/ringpost" /ringpost \
- && .ci/release licenses /ringpost proxy > /LICENSES-THIRD-PARTY
-
-# To package a prebuilt static binary, replace the stage above with a directory that contains
-# `ringpost` and `LICENSES-THIRD-PARTY`: --build-context build=DIRECTORY
-FROM scratch
-LABEL org.opencontainers.image.title="Ringpost proxy" \
-      org.opencontainers.image.description="Puts your own HTTP or WebSocket server on a consistent hash ring" \
-      org.opencontainers.image.version="0.6.0" \
-      org.opencontainers.image.licenses="MIT OR Apache-2.0"
-COPY --from=build /ringpost /usr/local/bin/ringpost
-COPY LICENSE-MIT LICENSE-APACHE /usr/share/doc/ringpost/
-COPY --from=build /LICENSES-THIRD-PARTY /usr/share/doc/ringpost/
-# Use a numeric ID, so that Kubernetes can verify that the user is not root.
-USER 65532:65532
-# Loopback is unreachable from outside a container, so listen on all interfaces. Without API keys,
-# the admin port serves only probes and metrics to other machines.
-ENV RINGPOST_LISTEN=0.0.0.0:7001 \
-    RINGPOST_PEER_LISTEN=0.0.0.0:7101 \
-    RINGPOST_ADMIN_LISTEN=0.0.0.0:7201
+# The binary is static, so it runs in any Linux image.
+COPY --from=registry.example/ringpost:0.6.0 /usr/local/bin/ringpost /usr/local/bin/ringpost
+COPY --from=registry.example/ringpost:0.6.0 /usr/share/doc/ringpost /usr/share/doc/ringpost
+# `[::]` accepts both IPv4 and IPv6. Without API keys, the admin port serves only probes and metrics
+# to other machines.
+ENV RINGPOST_LISTEN=[::]:7001 \
+    RINGPOST_PEER_LISTEN=[::]:7101 \
+    RINGPOST_ADMIN_LISTEN=[::]:7201
+# Rename this to suit your server. It must listen only on loopback, at the port that Ringpost passes
+# in PORT, because anyone who can reach it directly bypasses the routing.
+ENV HOST=127.0.0.1
 EXPOSE 7001 7101 7201
+# Your base image may have set another signal.
 STOPSIGNAL SIGTERM
-HEALTHCHECK --interval=10s --timeout=3s --start-period=10s --retries=3 \
-    CMD ["/usr/local/bin/ringpost", "health"]
-ENTRYPOINT ["/usr/local/bin/ringpost"]
-CMD ["proxy"]
+HEALTHCHECK --interval=2s --timeout=3s --start-period=5m \
+    CMD ["/usr/local/bin/ringpost", "health", "--ready"]
+# Ringpost is PID 1. It forwards signals and reaps orphans, so the image needs no init.
+ENTRYPOINT ["/usr/local/bin/ringpost", "proxy", "--key=query:room", "--"]
+# Your server's whole command, including its former ENTRYPOINT. It must run one worker.
+CMD ["node", "server.js"]

@@ -1,110 +1,52 @@
-# Two instances of your own server, each behind a `ringpost proxy` node. Generate the secrets as
-# described in ../README.md, adjust the `x-app` section and the node's `command`, then run:
-#   export DELIVERY_SECRET=$(cat deploy/secrets/delivery)
-#   APP_IMAGE=my-app docker compose -f deploy/proxy/compose.yaml up --build
-name: ringpost-proxy
+# Three instances of your own server, each run by a `ringpost proxy` node in the same container.
+# Build the image from ./Dockerfile and generate the cluster secret, as described in ../README.md,
+# then run:
+#   docker compose -f deploy/proxy/compose.yaml up --detach --wait
+name: app
 
-# Holds the network namespace that an app and its node share, like a Kubernetes pod. If the app held
-# it, restarting the app would disconnect the node for good.
-x-pod: &pod
-  image: registry.k8s.io/pause:3.10
+x-instance: &instance
+  image: registry.example/app:1
+  # Ringpost exits whenever the app does.
   restart: unless-stopped
-
-x-app: &app
-  image: ${APP_IMAGE:?set APP_IMAGE to the image of your server}
-  restart: unless-stopped
-  # Rename these to suit your server. It must listen only on loopback, because anyone who can reach
-  # it directly can forge Ringpost-Key.
-  environment:
-    HOST: 127.0.0.1
-    PORT: "3000"
-    ADMIN_URL: http://127.0.0.1:7201
-    # Protects the route that your instances call through /v1/keys. Remove it if there is none.
-    DELIVERY_SECRET: ${DELIVERY_SECRET:?set DELIVERY_SECRET to a random value}
-  # Use a command that your image has. Compose reports an unhealthy app, but does not restart it.
-  healthcheck:
-    test: [CMD, curl, --fail, --silent, --max-time, "4", "http://127.0.0.1:3000/healthz"]
-    interval: 10s
-    timeout: 5s
-    retries: 6
-    start_period: 2m
-
-x-node: &node
-  image: ringpost-proxy:0.6.0
-  # node1 builds the image locally. Never pull it: a registry image with this name is not ours.
-  pull_policy: never
-  restart: unless-stopped
-  command:
-    - proxy
-    # Use a different name for each app and environment.
-    - --cluster=app
-    - --upstream=127.0.0.1:3000
-    - --health-path=/healthz
-    - --key=query:user
-    # The app must save and unload a key within this time of its last connection. If it cannot, set
-    # `--rebalance=never`.
-    - --handoff-delay=3s
-    - --rebalance=2m
-  # A node exits within 10 s plus the handoff delay.
-  stop_grace_period: 20s
-  healthcheck:
-    test: [CMD, /usr/local/bin/ringpost, health, --ready]
-    interval: 2s
-    timeout: 3s
-    start_period: 1m
-  read_only: true
-  cap_drop: [ALL]
+  # The app has this long to save. Docker's default would kill it after 10 s.
+  stop_grace_period: 2m
+  networks:
+    default:
+      # Docker resolves this to every running container, even one that is unhealthy or stopping.
+      aliases: [app-peers]
   security_opt: ["no-new-privileges:true"]
   ulimits:
-    nofile: 210000
+    nofile: 524288
   secrets: [cluster_secret]
 
+# Add your server's own variables here.
 x-settings: &settings
-  # Only a node that finds itself in this list can start a ring.
-  RINGPOST_SEEDS: pod1:7101,pod2:7101
+  # Use a different name for each app and environment.
+  RINGPOST_CLUSTER: app
+  RINGPOST_SEEDS: app-peers:7101
   RINGPOST_CLUSTER_SECRET_FILE: /run/secrets/cluster_secret
-  # The app calls this on loopback without an API key. Other containers get only the health checks
-  # and /metrics, so Prometheus can scrape pod1:7201 and pod2:7201.
-  RINGPOST_ADMIN_LISTEN: 0.0.0.0:7201
-  RINGPOST_LOG_FORMAT: json
+  # Behind a load balancer, add its address in RINGPOST_TRUSTED_PROXIES.
 
+# These are services and not replicas, because Compose would update all replicas in one command.
 services:
-  pod1:
-    <<: *pod
-    ports: ["127.0.0.1:7001:7001"]
   app1:
-    <<: *app
-    network_mode: service:pod1
-  node1:
-    <<: *node
-    # Only node1 builds. Concurrent builds of the same tag fail with "image already exists".
-    build:
-      context: ../..
-      dockerfile: deploy/proxy/Dockerfile
-    network_mode: service:pod1
-    # Compose stops a service before those that it depends on, so the app outlives the handoff.
-    depends_on:
-      app1:
-        condition: service_healthy
+    <<: *instance
+    ports: ["127.0.0.1:7001:7001"]
     environment:
       <<: *settings
-      RINGPOST_ADVERTISE_PEER: pod1:7101
-
-  pod2:
-    <<: *pod
-    ports: ["127.0.0.1:7002:7001"]
+      RINGPOST_ADVERTISE_PEER: app1:7101
   app2:
-    <<: *app
-    network_mode: service:pod2
-  node2:
-    <<: *node
-    network_mode: service:pod2
-    depends_on:
-      app2:
-        condition: service_healthy
+    <<: *instance
+    ports: ["127.0.0.1:7002:7001"]
     environment:
       <<: *settings
-      RINGPOST_ADVERTISE_PEER: pod2:7101
+      RINGPOST_ADVERTISE_PEER: app2:7101
+  app3:
+    <<: *instance
+    ports: ["127.0.0.1:7003:7001"]
+    environment:
+      <<: *settings
+      RINGPOST_ADVERTISE_PEER: app3:7101
 
 secrets:
   cluster_secret:

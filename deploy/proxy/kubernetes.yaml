@@ -1,9 +1,27 @@
-# Your own server, with a `ringpost proxy` node as a sidecar. Requires Kubernetes 1.30 or later.
-# Adjust the `app` container, and the node's image and `args`. Generate the cluster secret as
-# described in ../README.md, then run:
+# Three instances of your own server, each run by a `ringpost proxy` node in the same container.
+# Requires Kubernetes 1.30 or later, with IPv4, IPv6 or both. Build the image from ./Dockerfile and
+# generate the cluster secret, as described in ../README.md. Set the image, the Ingress's host and
+# RINGPOST_TRUSTED_PROXIES below, then run:
 #   kubectl create secret generic ringpost-proxy --from-file=deploy/secrets/cluster
-#   kubectl create secret generic app --from-literal=delivery="$(openssl rand -hex 32)"
 #   kubectl apply -f deploy/proxy/kubernetes.yaml
+---
+# The ingress controller must support WebSockets and unbuffered responses.
+apiVersion: networking.k8s.io/v1
+kind: Ingress
+metadata:
+  name: app
+spec:
+  rules:
+    - host: app.example
+      http:
+        paths:
+          - path: /
+            pathType: Prefix
+            backend:
+              service:
+                name: app
+                port:
+                  name: clients
 ---
 # The entry point for clients. Any node accepts any request, so it needs no session affinity.
 apiVersion: v1
@@ -18,8 +36,9 @@ spec:
       port: 80
       targetPort: clients
 ---
-# The headless Service for peer discovery. It must include pods that are not ready: a node becomes
-# ready by joining or starting a ring, and can start one only if it finds itself among its seeds.
+# The headless Service for peer discovery. It must include pods that are not ready, because a node
+# can start a ring only if it finds itself among its seeds. The same field includes pods that are
+# terminating, which hold their keys until their app has exited.
 apiVersion: v1
 kind: Service
 metadata:
@@ -56,7 +75,7 @@ spec:
     rollingUpdate:
       maxSurge: 1
       maxUnavailable: 0
-  # Gives a new node time to notice its app and enter the ring, before an old one leaves.
+  # Gives load balancers time to notice a new pod, before an old one leaves.
   minReadySeconds: 15
   selector:
     matchLabels:
@@ -70,81 +89,33 @@ spec:
         prometheus.io/port: "7201"
     spec:
       enableServiceLinks: false
-      # The node gets SIGTERM after 5 s, and exits within 10 s plus the handoff delay. The app must
-      # keep running until then, so it gets SIGTERM after 20 s, and has 30 s to exit. Do not make
-      # the node a native sidecar (an init container with `restartPolicy: Always`), because those
-      # are stopped after the app.
-      terminationGracePeriodSeconds: 50
+      # The app has this long to save, less `preStop`. A pod exits as soon as its app has.
+      terminationGracePeriodSeconds: 120
       containers:
         - name: app
+          # To change the server's command, set `args`. A `command` would replace Ringpost.
           image: registry.example/app:1
-          # Rename these to suit your server. It must listen only on loopback, because anyone who
-          # can reach it directly can forge Ringpost-Key.
+          # Add your server's own variables here.
           env:
-            - name: HOST
-              value: 127.0.0.1
-            - name: PORT
-              value: "3000"
-            - name: ADMIN_URL
-              value: http://127.0.0.1:7201
-            # Protects the route that your instances call through /v1/keys. Remove it if there is
-            # none.
-            - name: DELIVERY_SECRET
-              valueFrom:
-                secretKeyRef:
-                  name: app
-                  key: delivery
-          # Stops the rollout of an app that does not start. The node's probe would not, because a
-          # node is ready while it can forward to any instance. An `httpGet` probe cannot reach
-          # loopback, so use a command that your image has.
-          startupProbe:
-            exec:
-              command: [curl, --fail, --silent, --max-time, "4", "http://127.0.0.1:3000/healthz"]
-            periodSeconds: 2
-            timeoutSeconds: 5
-            failureThreshold: 60
-          # Restarts a hung app, whose keys may otherwise stay with it. Tolerate a minute of
-          # failures, because restarting an app that is merely busy loses what it has not saved.
-          livenessProbe:
-            exec:
-              command: [curl, --fail, --silent, --max-time, "4", "http://127.0.0.1:3000/healthz"]
-            periodSeconds: 10
-            timeoutSeconds: 5
-            failureThreshold: 6
-          lifecycle:
-            preStop:
-              sleep:
-                seconds: 20
-        - name: ringpost
-          image: registry.example/ringpost-proxy:0.6.0
-          # Behind an ingress controller, add its addresses with `--trusted-proxies`. Otherwise, all
-          # clients share the limits of one address.
-          args:
-            - proxy
             # Use a different name for each app and environment, because pod addresses are reused.
-            - --cluster=app
-            - --upstream=127.0.0.1:3000
-            - --health-path=/healthz
-            - --key=query:user
-            # The app must save and unload a key within this time of its last connection. If it
-            # cannot, set `--rebalance=never`.
-            - --handoff-delay=3s
-            - --rebalance=2m
-          env:
+            - name: RINGPOST_CLUSTER
+              value: app
+            - name: RINGPOST_SEEDS
+              value: app-peers:7101
             - name: POD_IP
               valueFrom:
                 fieldRef:
                   fieldPath: status.podIP
+            # An IPv6 address needs the brackets, and an IPv4 address may have them.
             - name: RINGPOST_ADVERTISE_PEER
-              value: "$(POD_IP):7101"
-            - name: RINGPOST_SEEDS
-              value: app-peers:7101
+              value: "[$(POD_IP)]:7101"
             - name: RINGPOST_CLUSTER_SECRET_FILE
               value: /etc/ringpost/secrets/cluster
-            # The app calls this on loopback without an API key. Callers outside the pod get only
-            # the probes and /metrics.
-            - name: RINGPOST_ADMIN_LISTEN
-              value: 0.0.0.0:7201
+            # Replace these private ranges with the addresses of your ingress controller. If it is
+            # not listed, all clients share the limits of one address, and an app that redirects to
+            # HTTPS does so forever. Whoever is listed can forge a client's address.
+            - name: RINGPOST_TRUSTED_PROXIES
+              value: 10.0.0.0/8,172.16.0.0/12,192.168.0.0/16,fc00::/7
             - name: RINGPOST_LOG_FORMAT
               value: json
           ports:
@@ -154,6 +125,14 @@ spec:
               containerPort: 7101
             - name: admin
               containerPort: 7201
+          # Gives the app five minutes to answer for the first time. The other probes wait for this.
+          startupProbe:
+            httpGet:
+              path: /readyz
+              port: admin
+            periodSeconds: 2
+            timeoutSeconds: 2
+            failureThreshold: 150
           readinessProbe:
             httpGet:
               path: /readyz
@@ -161,27 +140,28 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 2
             failureThreshold: 2
-          # Tolerate a minute of failures, because a restart drops every connection.
+          # Fails once the app has not answered for a minute. It is slow on purpose, because
+          # restarting an app that is merely busy can lose what it has not saved.
           livenessProbe:
             httpGet:
               path: /healthz
               port: admin
             periodSeconds: 10
             timeoutSeconds: 5
-            failureThreshold: 6
+            failureThreshold: 3
           # Keep accepting connections until load balancers have stopped sending them.
           lifecycle:
             preStop:
               sleep:
                 seconds: 5
+          # These cover both the node and the app, so add what your server needs.
           resources:
             requests:
-              cpu: 100m
-              memory: 128Mi
+              cpu: 200m
+              memory: 256Mi
+          # Ringpost also works with `runAsNonRoot` and `readOnlyRootFilesystem`, if your server does.
           securityContext:
-            runAsNonRoot: true
             allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
             capabilities:
               drop: [ALL]
             seccompProfile:

@@ -1,251 +1,275 @@
-// Checks the files in deploy/proxy without Docker or Kubernetes, by running their nodes and probes
-// as processes on loopback.
+// Checks the files in deploy/proxy without Docker, Kubernetes or systemd. It runs their commands,
+// settings and probes unchanged, with each instance in a network namespace of its own.
 
 import assert from "node:assert/strict";
-import { execFile, execFileSync } from "node:child_process";
+import { execFile, execFileSync, spawn, spawnSync } from "node:child_process";
 import { once } from "node:events";
-import { writeFileSync } from "node:fs";
-import { join } from "node:path";
-import { test } from "node:test";
+import { readFileSync, writeFileSync } from "node:fs";
+import { dirname, join, resolve } from "node:path";
+import { suite, test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+import { promisify } from "node:util";
 
-import { WebSocket } from "ws";
 import { parse, parseAllDocuments } from "yaml";
 
-import { colyseus, desk, socketIo, yjs } from "./examples.js";
-import {
-  agreement, freePorts, platform, PYTHON, read, ROOT, scratch, start, START_MS, until, withoutCurl,
-  withoutJava, withoutPython,
-} from "./harness.js";
+import { platform, PYTHON, read, ROOT, scratch, START_MS, until, withoutPython } from "./harness.js";
 
-const POD_IP = "10.1.2.3";
-const IMAGE_VARIABLES = Object.fromEntries(
-  [...read("deploy/proxy/Dockerfile").matchAll(/(RINGPOST_\w+)=(\S+)/g)].map((match) => match.slice(1)),
-);
-const skip = platform.withoutCluster || withoutCurl();
+const REPOSITORY = join(ROOT, "../..");
+const ROOMS = 20;
 
-const { services } = parse(read("deploy/proxy/compose.yaml"), { merge: true });
-const objects = parseAllDocuments(read("deploy/proxy/kubernetes.yaml")).map((it) => it.toJS());
-const ofKind = (kind) => objects.find((object) => object.kind === kind);
-const deployment = ofKind("Deployment").spec;
+const succeeds = (program, ...args) => spawnSync(program, args).status === 0;
+const skip = platform.withoutCluster;
+const withoutSystemd = skip || platform.skip(!succeeds("systemd-analyze", "--version") && "install systemd");
+const canIsolate = succeeds("unshare", "--net", "--pid", "--fork", "--mount-proc", "ip", "link");
+const withoutNamespaces =
+  skip || platform.skip(!(canIsolate && succeeds("curl", "--version")) && "needs root, iproute2 and curl");
 
-/** Parses a duration such as "3s" or "2m". */
+/** Returns a file's lines, with continuations joined. */
+const linesOf = (path) => read(path).replaceAll(/\\\n\s*/g, "").split("\n");
+const valuesOf = (lines, prefix) => lines.filter((it) => it.startsWith(prefix)).map((it) => it.slice(prefix.length));
+const variablesIn = (texts) => Object.fromEntries(texts.flatMap((it) => it.split(" ")).map((it) => it.split("=")));
+const withOurBinary = (command) => command.with(0, resolve(platform.binary));
+
+/** Parses a duration such as "3s", "2m" or "2min". */
 function seconds(text) {
-  const [, number, unit] = text.match(/^([\d.]+)(s|m)$/);
-  return number * (unit === "m" ? 60 : 1);
+  const [, number, unit] = text.match(/^(\d+)(s|m|min)$/);
+  return number * (unit === "s" ? 1 : 60);
 }
 
-/** Returns Compose's app and node with this number, in the same form as `kubernetesPod`. */
-function composePod(number) {
-  const [app, node] = [services[`app${number}`], services[`node${number}`]];
-  const probe = ({ healthcheck: { test: [form, ...command], timeout } }) => {
-    assert.equal(form, "CMD");
-    return { command, timeoutSeconds: seconds(timeout) };
-  };
+const dockerfile = linesOf("deploy/proxy/Dockerfile");
+const execForm = (name) => JSON.parse(valuesOf(dockerfile, `${name} `)[0].match(/\[.*/)[0]);
+const image = {
+  command: [...execForm("ENTRYPOINT"), ...execForm("CMD")],
+  env: variablesIn(valuesOf(dockerfile, "ENV ")),
+};
+
+const objects = parseAllDocuments(read("deploy/proxy/kubernetes.yaml")).map((it) => it.toJS());
+const ofKind = (kind) => objects.filter((object) => object.kind === kind);
+const deployment = ofKind("Deployment")[0].spec;
+const pod = deployment.template.spec;
+const portOf = (name) => pod.containers[0].ports.find((port) => port.name === name).containerPort;
+
+const unit = linesOf("deploy/proxy/app.service");
+const directive = (name) => valuesOf(unit, `${name}=`)[0];
+
+const urlOf = (address, port) => `http://${address.includes(":") ? `[${address}]` : address}:${port}`;
+const curl = (...args) => ["curl", "--fail", "--silent", "--show-error", "--globoff", ...args];
+
+// Each function returns what a platform does for an instance, given its index, its address, and the
+// directory with the `cluster` secret. `names` resolve to it. A probe runs `inside` it or from afar.
+
+function compose(index, _address, secrets) {
+  const { services } = parse(read("deploy/proxy/compose.yaml"), { merge: true });
+  assert.equal(Object.keys(services).length, 3);
+  const [name, service] = Object.entries(services)[index];
+  assert.equal(service.environment.RINGPOST_CLUSTER_SECRET_FILE, `/run/secrets/${service.secrets[0]}`);
   return {
-    app: { env: app.environment, probes: [probe(app)] },
-    node: { args: node.command, env: node.environment, readiness: probe(node) },
-    secret: `/run/secrets/${node.secrets[0]}`,
+    command: withOurBinary(image.command),
+    env: { ...image.env, ...service.environment, RINGPOST_CLUSTER_SECRET_FILE: join(secrets, "cluster") },
+    names: [name, ...service.networks.default.aliases],
+    port: service.ports[0].split(":").at(-1),
+    readiness: { inside: true, command: withOurBinary(execForm("HEALTHCHECK")) },
+    graceSeconds: seconds(service.stop_grace_period),
   };
 }
 
-/** Returns the `app` and the `node`, and the path at which the node finds the cluster `secret`. */
-function kubernetesPod() {
-  const [app, node] = deployment.template.spec.containers;
-  const expand = ({ name, value, valueFrom }) => {
-    if (valueFrom) return [name, valueFrom.secretKeyRef ? "a secret" : POD_IP];
-    return [name, value.replace("$(POD_IP)", POD_IP)];
-  };
-  const variablesOf = ({ env }) => Object.fromEntries(env.map(expand));
-  const request = ({ port, path }) => {
-    const { containerPort } = node.ports.find(({ name }) => name === port);
-    return ["curl", "--fail", "--silent", `http://127.0.0.1:${containerPort}${path}`];
-  };
-  const probe = ({ exec, httpGet, timeoutSeconds = 1 }) => ({
-    command: exec?.command ?? request(httpGet),
-    timeoutSeconds,
+function kubernetes(_index, address, secrets) {
+  const [container] = pod.containers;
+  assert.equal(container.command, undefined);
+  const env = { ...image.env };
+  for (const { name, value, valueFrom } of container.env) {
+    if (valueFrom) assert.equal(valueFrom.fieldRef.fieldPath, "status.podIP");
+    const expanded = value?.replace(/\$\((\w+)\)/g, (_, earlier) => env[earlier]) ?? address;
+    env[name] = expanded.replace(container.volumeMounts[0].mountPath, secrets);
+  }
+  const probe = ({ httpGet: { port, path }, timeoutSeconds }) => ({
+    command: curl("--max-time", `${timeoutSeconds}`, urlOf(address, portOf(port)) + path),
   });
+  const backend = ofKind("Ingress")[0].spec.rules[0].http.paths[0].backend.service;
+  const service = ofKind("Service").find(({ metadata }) => metadata.name === backend.name).spec;
   return {
-    app: { env: variablesOf(app), probes: [app.startupProbe, app.livenessProbe].map(probe) },
-    node: {
-      args: node.args,
-      env: variablesOf(node),
-      readiness: probe(node.readinessProbe),
-      liveness: probe(node.livenessProbe),
-    },
-    secret: `${node.volumeMounts[0].mountPath}/cluster`,
+    command: withOurBinary(image.command),
+    env,
+    names: [ofKind("Service").find(({ spec }) => spec.clusterIP === "None").metadata.name],
+    port: portOf(service.ports.find(({ name }) => name === backend.port.name).targetPort),
+    startup: probe(container.startupProbe),
+    readiness: probe(container.readinessProbe),
+    liveness: probe(container.livenessProbe),
+    graceSeconds: pod.terminationGracePeriodSeconds - container.lifecycle.preStop.sleep.seconds,
+    isBehindIngress: true,
   };
 }
 
-/** Returns the variables of a node's container and image, with a cluster secret that exists. */
-function environment(t, { node, secret }) {
-  assert.equal(node.env.RINGPOST_CLUSTER_SECRET_FILE, secret);
-  const file = join(scratch(t), "cluster");
-  writeFileSync(file, "0123456789abcdef".repeat(4));
-  return { ...IMAGE_VARIABLES, ...node.env, RINGPOST_CLUSTER_SECRET_FILE: file };
+function systemd(index, address, secrets) {
+  const host = `app${index + 1}.example`;
+  const env = variablesIn(valuesOf(unit, "Environment=").map((it) => it.replace("%H", host)));
+  assert.match(directive("LoadCredential"), /^cluster:/);
+  return {
+    command: withOurBinary(directive("ExecStart").replace("${CREDENTIALS_DIRECTORY}", secrets).split(" ")),
+    env,
+    names: [host],
+    port: env.RINGPOST_LISTEN.split(":").at(-1),
+    readiness: { command: curl(`${urlOf(address, env.RINGPOST_ADMIN_LISTEN.split(":").at(-1))}/readyz`) },
+    graceSeconds: seconds(directive("TimeoutStopSec")),
+  };
 }
 
-/** Validates a node's settings with `--check`, asserts that they fit its app, and returns them. */
-function check(t, pod) {
-  const options = { env: environment(t, pod), encoding: "utf8" };
-  const toml = execFileSync(platform.binary, [...pod.node.args, "--check"], options);
-  const pairs = [...toml.matchAll(/^(\w+) = "(.*?)"/gm)].map((match) => match.slice(1));
-  const settings = Object.fromEntries(pairs);
-
-  assert.notEqual(settings.cluster ?? "ringpost", "ringpost");
-  assert.equal(pod.app.env.HOST, "127.0.0.1");
-  assert.equal(settings.upstream, `127.0.0.1:${pod.app.env.PORT}`);
-  assert.ok(pod.app.env.DELIVERY_SECRET);
-  // Probes and Prometheus come from outside. The app needs no API key as long as it uses loopback.
-  assert.equal(settings.admin_listen, "0.0.0.0:7201");
-  assert.equal(settings.api_keys_file, undefined);
-  assert.equal(pod.app.env.ADMIN_URL, "http://127.0.0.1:7201");
-  for (const { command } of pod.app.probes) {
-    assert.equal(command.at(-1), `http://${settings.upstream}${settings.health_path}`);
-  }
-  return settings;
+function secretsDirectory(t) {
+  const directory = scratch(t);
+  writeFileSync(join(directory, "cluster"), "0123456789abcdef".repeat(4));
+  return directory;
 }
 
-/** The longest time from SIGTERM until a node exits. */
-const shutdownSeconds = (settings) => 10 + seconds(settings.handoff_delay);
-
-/** Returns a copy of a pod in which every string has been passed through `change`. */
-const rewrite = (pod, change) => JSON.parse(change(JSON.stringify(pod)));
-
-/** Moves a pod to free ports on loopback, except that its peer port becomes `peer`. */
-async function onLoopback(pod, peer) {
-  const [app, clients, admin] = await freePorts(3);
-  const ports = { 3000: app, 7001: clients, 7101: peer, 7201: admin };
-  const env = { ...IMAGE_VARIABLES, ...pod.node.env };
-  const moved = rewrite({ ...pod, node: { ...pod.node, env } }, (text) =>
-    text
-      .replace(/\b\d{4}\b/g, (port) => ports[port] ?? port)
-      .replaceAll("0.0.0.0", "127.0.0.1")
-      .replaceAll("/usr/local/bin/ringpost", platform.binary),
-  );
-  const { command } = moved.node.readiness;
-  if (command[0] === platform.binary) command.push(`--node=http://127.0.0.1:${admin}`);
-  return { ...moved, clients, admin };
+for (const describe of [compose, kubernetes, systemd]) {
+  test(`the settings for ${describe.name} are valid, and leave the app time to save`, { skip }, (t) => {
+    const { command, env, graceSeconds } = describe(0, "10.1.2.3", secretsDirectory(t));
+    const [program, ...args] = command.toSpliced(command.indexOf("--"), 0, "--check");
+    const toml = execFileSync(program, args, { env: { ...env, PATH: process.env.PATH }, encoding: "utf8" });
+    assert.match(toml, /^cluster = "app"/m);
+    assert.ok(graceSeconds >= 100);
+  });
 }
 
-/** Runs a probe once, and returns whether it passed within its timeout. */
-function passes({ command: [program, ...args], timeoutSeconds }) {
-  const options = { env: { PATH: process.env.PATH }, timeout: timeoutSeconds * 1000 };
-  return new Promise((resolve) => execFile(program, args, options, (error) => resolve(!error)));
-}
-
-async function untilPasses(probe) {
-  const pause = () => new Promise((resolve) => setTimeout(resolve, 250));
-  const attempt = async () => (await passes(probe)) || pause();
-  await until(`${probe.command.join(" ")} passes`, attempt, START_MS);
-}
-
-const startApp = (t, pod, { command, cwd, env }) =>
-  start(t, command, { cwd, env: { ...env, ...pod.app.env } });
-
-const startNode = (t, pod) =>
-  start(t, [platform.binary, ...pod.node.args], { env: environment(t, pod) });
-
-test("each Compose node has valid settings, and stops before its app", { skip }, (t) => {
-  for (const number of [1, 2]) {
-    const [node, app] = [services[`node${number}`], services[`app${number}`]];
-    const settings = check(t, composePod(number));
-    for (const service of [node, app]) assert.equal(service.network_mode, `service:pod${number}`);
-    assert.equal(settings.advertise_peer, `pod${number}:${settings.peer_listen.split(":")[1]}`);
-    assert.ok(node.environment.RINGPOST_SEEDS.split(",").includes(settings.advertise_peer));
-    assert.deepEqual(node.depends_on, { [`app${number}`]: { condition: "service_healthy" } });
-    assert.ok(seconds(node.stop_grace_period) > shutdownSeconds(settings));
-  }
+test("the seeds in Kubernetes include every pod, also one that is starting or terminating", () => {
+  const peers = ofKind("Service").find(({ spec }) => spec.clusterIP === "None").spec;
+  assert.deepEqual(peers.selector, deployment.template.metadata.labels);
+  assert.equal(peers.publishNotReadyAddresses, true);
+  assert.equal(deployment.template.metadata.annotations["prometheus.io/port"], `${portOf("admin")}`);
 });
 
-test("the Kubernetes sidecar has valid settings, and stops before its app", { skip }, (t) => {
-  const pod = kubernetesPod();
-  const settings = check(t, pod);
-
-  const peers = objects.find(({ spec }) => spec.clusterIP === "None");
-  assert.equal(pod.node.env.RINGPOST_SEEDS, `${peers.metadata.name}:${peers.spec.ports[0].port}`);
-  assert.equal(settings.advertise_peer, `${POD_IP}:${peers.spec.ports[0].port}`);
-  assert.deepEqual(peers.spec.selector, deployment.template.metadata.labels);
-  assert.equal(peers.spec.publishNotReadyAddresses, true);
-  const scraped = deployment.template.metadata.annotations["prometheus.io/port"];
-  assert.equal(settings.admin_listen, `0.0.0.0:${scraped}`);
-
-  const { containers, terminationGracePeriodSeconds } = deployment.template.spec;
-  const [appDelay, nodeDelay] = containers.map(({ lifecycle }) => lifecycle.preStop.sleep.seconds);
-  assert.ok(appDelay > nodeDelay + shutdownSeconds(settings));
-  assert.ok(terminationGracePeriodSeconds > appDelay);
-});
-
-test("Kubernetes evicts one pod at a time, and starts a new pod before it stops one", () => {
-  const budget = ofKind("PodDisruptionBudget").spec;
+test("Kubernetes evicts one of three pods at a time, and starts a new pod before it stops one", () => {
+  const budget = ofKind("PodDisruptionBudget")[0].spec;
   assert.deepEqual(budget.selector, deployment.selector);
   assert.equal(budget.maxUnavailable, 1);
-  assert.ok(deployment.replicas > budget.maxUnavailable);
+  assert.equal(deployment.replicas, 3);
   assert.equal(deployment.strategy.rollingUpdate.maxUnavailable, 0);
 });
 
 test("the manifest matches the schemas", { skip: withoutPython("kubernetes_validate") }, () => {
-  const manifest = join(ROOT, "../../deploy/proxy/kubernetes.yaml");
+  const manifest = join(REPOSITORY, "deploy/proxy/kubernetes.yaml");
   execFileSync(PYTHON, ["-m", "kubernetes_validate", "--strict", manifest], { stdio: "inherit" });
 });
 
-const EXAMPLES = {
-  "the desk": { app: (t) => desk(t, "clustered"), skip: skip || withoutJava() },
-  "Socket.IO": { app: () => socketIo, skip },
-  Yjs: { app: () => yjs, skip },
-  Colyseus: { app: () => colyseus, skip },
-};
-for (const [name, { app, skip }] of Object.entries(EXAMPLES)) {
-  test(`the app's probes pass on ${name}, and fail while it hangs`, { skip }, async (t) => {
-    const pod = kubernetesPod();
-    pod.app.probes.push(...composePod(1).app.probes);
-    const local = await onLoopback(pod);
-    const running = startApp(t, local, app(t));
-    for (const probe of local.app.probes) await untilPasses(probe);
-    running.signal("SIGSTOP");
-    assert.deepEqual(await Promise.all(local.app.probes.map(passes)), [false, false, false]);
-  });
-}
-
-test("the first Kubernetes pod finds itself in DNS, and starts a ring", { skip }, async (t) => {
-  const resolved = rewrite(kubernetesPod(), (text) =>
-    text.replaceAll(POD_IP, "127.0.0.1").replaceAll("app-peers", "localhost"),
-  );
-  const pod = await onLoopback(resolved, ...(await freePorts(1)));
-  startApp(t, pod, socketIo);
-  startNode(t, pod);
-  // A sole seed waits 10 s for other nodes, and must not be restarted meanwhile.
-  await untilPasses(pod.node.liveness);
-  assert.equal(await passes(pod.node.readiness), false);
-  await untilPasses(pod.node.readiness);
-  await agreement([pod.admin]);
-  const metrics = await fetch(`http://127.0.0.1:${pod.admin}/metrics`);
-  assert.match(await metrics.text(), /^ringpost_ready 1$/m);
+test("systemd signals only Ringpost, hears from the node, and always restarts it", () => {
+  const expected = { KillMode: "mixed", Type: "notify", NotifyAccess: "all", Restart: "always" };
+  for (const [name, value] of Object.entries(expected)) assert.equal(directive(name), value, name);
 });
 
-test("the Compose nodes form a ring, and stop within their grace period", { skip }, async (t) => {
-  const peers = await freePorts(2);
-  const resolve = (text) => text.replace(/pod(\d):7101/g, (_, n) => `localhost:${peers[n - 1]}`);
-  const pods = [];
-  for (const [index, peer] of peers.entries()) {
-    const pod = await onLoopback(rewrite(composePod(index + 1), resolve), peer);
-    startApp(t, pod, yjs);
-    pods.push({ ...pod, running: startNode(t, pod) });
-  }
-  for (const pod of pods) await untilPasses(pod.node.readiness);
-  await agreement(pods.map((pod) => pod.admin));
+test("systemd accepts the unit", { skip: withoutSystemd }, (t) => {
+  const file = join(scratch(t), "app.service");
+  writeFileSync(file, read("deploy/proxy/app.service").replace("/usr/bin/ringpost", resolve(platform.binary)));
+  const { status, stderr } = spawnSync("systemd-analyze", ["verify", file], { encoding: "utf8" });
+  assert.equal(status, 0, stderr);
+  // An unknown directive is only a warning.
+  assert.doesNotMatch(stderr, /app\.service/);
+});
 
-  // These clients never answer a Close frame.
-  for (let user = 0; user < 20; user++) {
-    const socket = new WebSocket(`ws://127.0.0.1:${pods[user % 2].clients}/${user}?user=${user}`);
-    t.after(() => socket.terminate());
-    await once(socket, "open");
-    socket.on("error", () => {}).pause();
+const IPV4 = { name: "IPv4", addressOf: (host) => `10.1.2.${host + 1}`, suffix: "/24" };
+const IPV6 = { name: "IPv6", addressOf: (host) => `fd00:1::${host + 1}`, suffix: "/64 nodad" };
+/** The host that probes the instances 0 to 2, and sends them requests as a load balancer would. */
+const GATEWAY = 3;
+let networks = 0;
+
+/** Connects four network namespaces with one address family. Returns their names. */
+function network(t, family) {
+  const id = `ringpost-deploy-${process.pid}-${networks++}`;
+  const names = [0, 1, 2, GATEWAY].map((host) => `${id}-${host}`);
+  const ip = (host, line) => execFileSync("ip", ["-n", names[host], ...line.split(" ")]);
+  for (const name of names) {
+    execFileSync("ip", ["netns", "add", name]);
+    t.after(() => execFileSync("ip", ["netns", "delete", name]));
+    // As in many IPv4 containers, even ::1 is missing.
+    const disable = "echo 1 > /proc/sys/net/ipv6/conf/all/disable_ipv6";
+    if (family === IPV4) execFileSync("ip", ["netns", "exec", name, "sh", "-c", disable]);
   }
-  const limit = shutdownSeconds(check(t, composePod(1)));
-  const startedAt = performance.now();
-  assert.deepEqual(await pods[0].running.stop("SIGTERM"), [0, null]);
-  const elapsed = (performance.now() - startedAt) / 1000;
-  t.diagnostic(`the node exited after ${elapsed.toFixed(1)} s`);
-  assert.ok(elapsed < limit);
-  assert.ok(await passes(pods[1].node.readiness));
+  ip(GATEWAY, "link add eth0 type bridge");
+  for (const [host, name] of names.entries()) {
+    if (host !== GATEWAY) {
+      ip(GATEWAY, `link add port${host} type veth peer name eth0 netns ${name}`);
+      ip(GATEWAY, `link set port${host} master eth0 up`);
+    }
+    ip(host, `address add ${family.addressOf(host)}${family.suffix} dev eth0`);
+    for (const device of ["lo", "eth0"]) ip(host, `link set ${device} up`);
+  }
+  return names;
+}
+
+/** Starts an instance as PID 1, with its own /etc/hosts. Returns a function that sends it SIGTERM. */
+function startInstance(t, namespace, { command, env }, directory) {
+  const container = ["unshare", "--pid", "--kill-child", "--mount-proc"];
+  const withHosts = ["sh", "-c", 'mount --bind "$STORE/hosts" /etc/hosts && exec "$@"', "sh"];
+  const child = spawn("ip", ["netns", "exec", namespace, ...container, ...withHosts, ...command], {
+    cwd: join(REPOSITORY, "tests/image"),
+    env: { ...env, STORE: directory, PATH: `${dirname(process.execPath)}:${process.env.PATH}` },
+  });
+  let output = "";
+  for (const stream of [child.stdout, child.stderr]) stream.on("data", (text) => (output += text));
+  const exit = once(child, "exit");
+  t.after(async () => {
+    child.kill("SIGKILL");
+    await exit;
+    if (!t.passed) t.diagnostic(`${namespace}\n${output.slice(-3000)}`);
+  });
+  return () => {
+    // `unshare` forwards no signals.
+    process.kill(parseInt(readFileSync(`/proc/${child.pid}/task/${child.pid}/children`, "utf8")), "SIGTERM");
+    return exit;
+  };
+}
+
+async function restartEachInstance(t, describe, family) {
+  const namespaces = network(t, family);
+  const directory = secretsDirectory(t);
+  const instances = [0, 1, 2].map((host) => describe(host, family.addressOf(host), directory));
+  const hosts = instances.map(({ names }, host) => `${family.addressOf(host)} ${names.join(" ")}\n`);
+  writeFileSync(join(directory, "hosts"), hosts.join(""));
+
+  const run = (host, command) =>
+    promisify(execFile)("ip", ["netns", "exec", namespaces[host], ...command], { env: { PATH: process.env.PATH } });
+  const passes = (host, { inside, command }) => run(inside ? host : GATEWAY, command).then(Boolean, () => false);
+  async function untilProbe(host, name, expected) {
+    const probe = instances[host][name];
+    const attempt = async () => (await passes(host, probe)) === expected || sleep(200);
+    if (probe) await until(`the ${name} probe of instance ${host} is ${expected}`, attempt, START_MS);
+  }
+  async function start(host) {
+    instances[host].stop = startInstance(t, namespaces[host], instances[host], directory);
+    for (const name of ["startup", "readiness", "liveness"]) await untilProbe(host, name, true);
+  }
+
+  let expectedVisits = 0;
+  async function visitRooms(host) {
+    const { port, isBehindIngress } = instances[host];
+    const forwarded = ["--header", "X-Forwarded-Proto: https", "--header", "X-Forwarded-For: 203.0.113.7"];
+    const urls = Array.from({ length: ROOMS }, (_, room) => `${urlOf(family.addressOf(host), port)}/?room=${room}`);
+    const { stdout } = await run(GATEWAY, curl("--write-out", "\n", ...forwarded, ...urls));
+    const responses = stdout.trim().split("\n").map((line) => JSON.parse(line));
+    assert.deepEqual(responses.map((it) => it.visits), Array(ROOMS).fill(++expectedVisits));
+    for (const { headers, listensOn } of responses) {
+      assert.equal(listensOn, "127.0.0.1");
+      assert.equal(headers["x-forwarded-proto"], isBehindIngress ? "https" : "http");
+      const [client] = headers["x-forwarded-for"].split(",");
+      assert.equal(client, isBehindIngress ? "203.0.113.7" : family.addressOf(GATEWAY));
+    }
+  }
+
+  await Promise.all([0, 1, 2].map(start));
+  for (const host of [0, 1, 2]) await visitRooms(host);
+  for (const [host, { liveness }] of instances.entries()) {
+    const exit = instances[host].stop();
+    await untilProbe(host, "readiness", false);
+    // The app takes a second to save, and must not be killed meanwhile.
+    if (liveness) assert.ok(await passes(host, liveness));
+    assert.deepEqual(await exit, [0, null]);
+    await visitRooms((host + 1) % 3);
+    await start(host);
+    await visitRooms(host);
+  }
+}
+
+suite("three instances keep every room through a rolling deploy", { concurrency: true }, () => {
+  for (const [describe, family] of [[compose, IPV4], [kubernetes, IPV4], [kubernetes, IPV6], [systemd, IPV6]]) {
+    const options = { skip: withoutNamespaces, timeout: 3 * START_MS };
+    test(`on ${describe.name}, with only ${family.name}`, options, (t) => restartEachInstance(t, describe, family));
+  }
 });
