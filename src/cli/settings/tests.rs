@@ -256,6 +256,10 @@ fn every_setting_has_a_flag_and_an_environment_variable() {
         .map(|it| cli.find_subcommand(it.name).unwrap());
     for argument in commands.flat_map(Command::get_arguments) {
         let key = argument.get_id().as_str();
+        // The app's command is no setting: it follows `--`.
+        if key == "command" && argument.is_last_set() {
+            continue;
+        }
         assert_eq!(argument.get_long(), Some(&*key.replace('_', "-")));
         let has_variable = argument.get_env() == Some(variable(key).as_ref());
         assert!(has_variable || matches!(key, "check" | "help_all"), "{key}");
