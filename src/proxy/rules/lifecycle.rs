@@ -21,6 +21,9 @@ use std::time::Duration;
 pub const GRACE: Duration = Duration::from_secs(5);
 /// How long a node that has left looks for the next holders of the requests that it has accepted.
 const ROUTING_TIMEOUT: Duration = Duration::from_secs(1);
+/// The least time that it does so after closing in a planned stop. A node without keys leaves at
+/// once, but a request that it forwards may be waiting for another node's handoff.
+const PLANNED_ROUTING_TIMEOUT: Duration = GRACE.saturating_add(ROUTING_TIMEOUT);
 /// How long the processes that a command leaves behind have between SIGTERM and SIGKILL.
 const LEFTOVERS_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -151,6 +154,8 @@ pub struct Lifecycle {
     ending: Option<Ending>,
     is_aborted: bool,
     is_routing: bool,
+    /// Routing does not stop before this time.
+    routes_until: Duration,
     actions: VecDeque<Action>,
 }
 
@@ -163,6 +168,7 @@ impl Lifecycle {
             ending: None,
             is_aborted: false,
             is_routing: true,
+            routes_until: Duration::ZERO,
             actions: VecDeque::new(),
         }
     }
@@ -207,19 +213,21 @@ impl Lifecycle {
 
     fn advance(&mut self, now: Duration, load: Load) {
         let age = now.saturating_sub(self.since);
+        let routing_end = self.routes_until.max(self.since + ROUTING_TIMEOUT);
         match self.phase {
             Phase::Draining(Stage::Finishing)
                 if !load.has_busy_keys || age >= self.plan.drain_timeout =>
             {
+                self.routes_until = now + PLANNED_ROUTING_TIMEOUT;
                 self.enter(now, Phase::Draining(Stage::Saving));
             }
             Phase::Draining(Stage::Saving) if load.is_settled => {
                 self.end_app(now, Ending::within(now, Duration::MAX));
             }
-            Phase::Left if load.is_idle || self.is_aborted || age >= ROUTING_TIMEOUT + GRACE => {
+            Phase::Left if load.is_idle || self.is_aborted || now >= routing_end + GRACE => {
                 self.actions.push_back(Action::Exit);
             }
-            Phase::Left if self.is_routing && age >= ROUTING_TIMEOUT => {
+            Phase::Left if self.is_routing && now >= routing_end => {
                 self.is_routing = false;
                 self.actions.push_back(Action::StopRouting);
             }
