@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+use ringpost_testkit::client::is_timeout;
 use ringpost_testkit::raw_ws::RawWs;
 use ringpost_testkit::wait::retry;
 use ringpost_testkit::{Rng, TIMEOUT, holds_for, scaled, wait_until};
@@ -11,6 +12,7 @@ use crate::pod_app::SAVE_MS;
 use crate::pods::{Case, Event, Pods, expect_going_away, send, to_pid, update};
 use crate::proxies::{POLL_INTERVAL, SECOND, assert_echoes, ring};
 use crate::traffic::{Traffic, keys};
+use crate::wire::Wire;
 
 const SHORT_DELAY: &str = "--handoff-delay=100ms";
 /// Outlasts every test.
@@ -66,6 +68,10 @@ fn crash(pods: &mut Pods, kill: fn(&mut Pods, &Event)) -> String {
     let mut socket = pods.websocket(0, &key, 1);
     update(&mut socket, "kept");
     kill(pods, &app);
+    // Until the socket ends, in whatever way, the old app may still be serving.
+    let end = socket.read_frame_within(scaled(TIMEOUT));
+    assert!(!end.is_err_and(|it| is_timeout(&it)), "the socket is open");
+    drop(socket);
     let updates = retry(POLL_INTERVAL, scaled(3 * TIMEOUT), || {
         let response = pods.connect(0).get(&format!("/updates?room={key}"), "");
         let status = response.status();
@@ -124,7 +130,8 @@ fn the_keeper_is_killed_and_the_app_never_finishes_its_save(pods: Pods) {
 
 #[test]
 fn a_stopping_node_closes_its_sockets_and_lets_go_as_its_flags_say() {
-    let cases: [(usize, Case); 5] = [
+    let cases: [(usize, Case); 6] = [
+        (3, a_node_without_keys_completes_a_request_that_waits),
         (2, a_drain_lasts_while_its_keys_have_connections),
         (1, a_drain_ends_at_its_timeout),
         (2, forwarded_sockets_stay_until_the_youngest_is_a_second_old),
@@ -207,6 +214,28 @@ fn keys_wait_for_the_exit(pods: Pods) {
     pods.terminate(1);
     assert_eq!(waiting.response().body, "n1");
     pods.assert_no_overlap();
+}
+
+fn a_node_without_keys_completes_a_request_that_waits(pods: Pods) {
+    let pods = pods.with_flag(SHORT_DELAY).with(SAVE_MS, ENDLESS_SAVE);
+    let pods = pods.started();
+    let key = stop_until_saving(&pods);
+    // The node has accepted this connection once it has responded on it.
+    let mut waiting = pods.connect(2);
+    assert_eq!(waiting.get("/", "").body, "n3");
+    waiting.request(&format!("GET /?room={key}"), "");
+    let is_waiting = |wire: &Wire, time| {
+        let socket = wire.0.get_ref();
+        socket.set_read_timeout(Some(time)).expect("it is open");
+        socket.peek(&mut [0]).is_err_and(|it| is_timeout(&it))
+    };
+    assert!(is_waiting(&waiting, SECOND));
+    pods.terminate(2);
+    send(pods.wait_for(2, "sigterm").pid, Signal::KILL);
+    assert!(is_waiting(&waiting, 2 * SECOND), "n3 has given up");
+    pods.terminate(1);
+    assert!(!is_waiting(&waiting, scaled(TIMEOUT)));
+    assert_eq!(waiting.response().body, "n1");
 }
 
 fn the_keys_of_a_stateless_app_do_not_wait_for_the_exit(pods: Pods) {

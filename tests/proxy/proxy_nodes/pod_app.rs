@@ -30,7 +30,7 @@ use crate::rooms::Updates;
 use crate::wire::{SWITCH, Wire, close_code};
 
 /// The arguments that make this program the app.
-pub const ARGUMENTS: &str = "--exact pod_app::main --ignored --nocapture";
+pub const ARGUMENTS: [&str; 4] = ["--exact", "pod_app::main", "--ignored", "--nocapture"];
 
 /// The variable with the directory that all instances share.
 pub const DIRECTORY: &str = "APP_DIRECTORY";
@@ -117,7 +117,7 @@ pub fn saved(directory: &Path, key: &str) -> Updates {
 }
 
 fn to_lines(updates: &Updates) -> String {
-    Vec::from_iter(updates.iter().cloned()).join("\n")
+    updates.iter().cloned().collect::<Vec<_>>().join("\n")
 }
 
 impl Instance {

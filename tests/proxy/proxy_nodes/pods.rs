@@ -40,8 +40,9 @@ impl Pods {
         let mut cluster = Cluster::reserve(count)
             .with(&["--key=query:room"])
             .with(args)
-            .with(&["--", &program()])
-            .with(&Vec::from_iter(ARGUMENTS.split(' ')));
+            // The test harness's output could otherwise precede the node's ready line.
+            .with(&["--", "sh", "-c", r#"exec "$0" "$@" >/dev/null"#, &program()])
+            .with(&ARGUMENTS);
         let create = |name| File::create(cluster.directory.join(name));
         let lifeline = create(EVENTS).and_then(|_| create(LIFELINE));
         let lifeline = lifeline.expect("the directory is writable");
