@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use std::io::ErrorKind;
 use std::net::TcpListener;
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
 use futures_util::future::{Fuse, LocalBoxFuture};
@@ -113,7 +113,20 @@ impl Signals {
             hangup: self.hangup.fuse(),
             reloads: self.reloads,
             stops: signals(),
-            has_had_stop_signal: false,
+            stopped_at: None,
+            echo_window: Duration::ZERO,
+            second_signal: "exit immediately",
+        }
+    }
+
+    /// Like [`Self::listen`], for a process in which a second signal kills an app.
+    #[cfg(feature = "proxy")]
+    pub fn listen_for_app(self) -> Requests {
+        Requests {
+            // npm and `timeout` forward a Ctrl-C that the terminal has already sent to us.
+            echo_window: Duration::from_millis(250),
+            second_signal: "kill the app, which loses what it has not saved",
+            ..self.listen()
         }
     }
 }
@@ -133,7 +146,11 @@ pub struct Requests {
     stops: mpsc::UnboundedReceiver<Signal>,
     /// Only a second signal aborts, even if the node is already stopping for another reason. A
     /// supervisor may stop a node that is being removed, and a logout sends SIGTERM after the hangup.
-    has_had_stop_signal: bool,
+    stopped_at: Option<Instant>,
+    /// How soon after the first signal another counts as the same.
+    echo_window: Duration,
+    /// What a second signal does, for the log.
+    second_signal: &'static str,
 }
 
 impl Requests {
@@ -141,11 +158,14 @@ impl Requests {
     pub async fn next(&mut self) -> Request {
         tokio::select! {
             Some((signal, exit_code)) = self.stops.recv() => {
-                if std::mem::replace(&mut self.has_had_stop_signal, true) {
+                if self.stopped_at.is_some_and(|at| at.elapsed() >= self.echo_window) {
                     warn!(signal, "exiting before the drain has finished");
                     return Request::Abort(exit_code);
                 }
-                info!(signal, "draining; send a second signal to exit immediately");
+                if self.stopped_at.is_none() {
+                    self.stopped_at = Some(Instant::now());
+                    info!(signal, "draining; send a second signal to {}", self.second_signal);
+                }
                 Request::Stop
             }
             () = &mut self.hangup => {

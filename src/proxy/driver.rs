@@ -15,7 +15,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
-use tracing::{error, info};
+use tracing::{error, info, warn};
 
 use crate::command::link::Report;
 use crate::command::{AppProcess, CommandError};
@@ -25,6 +25,8 @@ use crate::rules::mode::AppState;
 
 /// How often a stopping node checks what it is waiting for.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// How often the log says that an app has yet to exit.
+const REMINDER_INTERVAL: Duration = Duration::from_secs(10);
 
 pub struct Driver {
     pub node: Arc<Forwarder>,
@@ -55,11 +57,17 @@ impl Driver {
         let mut joined = pin!(node.cluster.join().fuse());
         let (mut app, mut outcome) = (None::<AppProcess>, Ok(0));
         let (mut last_signal, mut last_exit, mut left_at) = (None, None, origin);
+        let mut remind_at = origin;
         loop {
             if let Some(process) = &mut app {
                 let signal = locked(&node.lifecycle).signal(origin.elapsed());
                 if std::mem::replace(&mut last_signal, signal) != signal {
                     self.log_signal(signal);
+                    remind_at = Instant::now() + REMINDER_INTERVAL;
+                } else if signal.is_some() && Instant::now() >= remind_at {
+                    warn!(node = %node.cluster.me, pid = process.family().command,
+                        "stopping: the app has not exited, so its keys are still waiting");
+                    remind_at += REMINDER_INTERVAL;
                 }
                 let exit = process.tend(signal);
                 let status = process.family().status;
@@ -118,10 +126,11 @@ impl Driver {
     }
 
     fn load(&self) -> Load {
-        let cluster = &self.node.cluster;
+        let (cluster, delay) = (&self.node.cluster, self.node.config.timing.handoff_delay);
+        let is_keyless_settled = cluster.traffic.is_keyless_settled(delay);
         cluster.holder.with(|holds, now| Load {
             has_busy_keys: holds.has_busy_keys(),
-            is_settled: holds.is_settled(now) && cluster.traffic.keyless.is_empty(),
+            is_settled: holds.is_settled(now) && is_keyless_settled,
             is_idle: cluster.traffic.all.is_empty(),
         })
     }

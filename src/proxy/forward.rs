@@ -272,7 +272,7 @@ impl Forwarder {
 
     async fn connect(&self, hold: Option<Hold>, usage: Usage) -> Result<Route, Refusal> {
         let keyless = || Destination::Keyless {
-            _counted: self.cluster.traffic.keyless.token(),
+            _counted: self.cluster.traffic.count_keyless(),
         };
         let destination = hold.map_or_else(keyless, Destination::Held);
         let lease = Lease::new(&self.cluster, destination, self.reserve(usage, None)?);

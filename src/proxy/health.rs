@@ -3,19 +3,16 @@
 //! Without `--health-path`, any response will do, so an app that has traffic gets no probes.
 
 use std::io;
-use std::pin::pin;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use futures_util::TryFutureExt as _;
-use futures_util::future::select_ok;
 use hyper::header::{CONNECTION, HOST};
 use hyper::{Request, StatusCode, Uri};
 use ringpost_base::id::NodeId;
 use ringpost_base::util::lock::locked;
 use ringpost_net::runtime::log_throttle::LogThrottle;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
@@ -47,12 +44,21 @@ const START_WARNING_DELAY: Duration = Duration::from_secs(5);
 pub struct AppHealth {
     /// `None` until the first check has ended.
     pub state: watch::Sender<Option<AppState>>,
-    /// Whether a request has got a response since the last check, and whether one has failed.
-    has_answered: AtomicBool,
+    signs: Arc<Signs>,
+    /// Whether a request has failed since the last check.
     has_failed: AtomicBool,
-    /// Set once the app has ignored an ordinary probe, but answered one without `Host`.
-    ignores_probes: AtomicBool,
+    /// Set once the app has answered a probe without `Host`.
+    answers_hostless: AtomicBool,
     findings: Mutex<Findings>,
+}
+
+/// What a response tells, even one to a check that has timed out.
+#[derive(Default)]
+struct Signs {
+    /// Whether there has been one since the last check.
+    has_answered: AtomicBool,
+    /// Set once the app has answered a check that has `Host`.
+    answers_checks: AtomicBool,
 }
 
 struct Findings {
@@ -68,9 +74,9 @@ impl AppHealth {
     pub fn new(address: AppAddress) -> Self {
         Self {
             state: watch::Sender::new(None),
-            has_answered: AtomicBool::new(false),
+            signs: Arc::default(),
             has_failed: AtomicBool::new(false),
-            ignores_probes: AtomicBool::new(false),
+            answers_hostless: AtomicBool::new(false),
             findings: Mutex::new(Findings {
                 address,
                 has_passed: false,
@@ -81,7 +87,7 @@ impl AppHealth {
     }
 
     pub fn record_answer(&self) {
-        self.has_answered.store(true, Relaxed);
+        self.signs.has_answered.store(true, Relaxed);
     }
 
     /// Records that a request got no response, which calls for a probe.
@@ -198,7 +204,7 @@ impl AppHealth {
 
     /// Returns whether the app has answered since the last call, and notes the time if so.
     fn take_answer(&self) -> bool {
-        let has_answered = self.has_answered.swap(false, Relaxed);
+        let has_answered = self.signs.has_answered.swap(false, Relaxed);
         if has_answered {
             locked(&self.findings).answered_at = Some(Instant::now());
         }
@@ -208,32 +214,27 @@ impl AppHealth {
     /// Succeeds if the app gives any response.
     ///
     /// A Node.js server that only handles upgrades never answers `GET /`, but Node.js itself rejects
-    /// a request without `Host`. Other servers log an error for that, so it is the second choice.
+    /// a request without `Host`. That says less about an app's handlers, and other servers log an
+    /// error for it, so it is only for an app that has never answered the ordinary probe.
     async fn probe(&self, app: &App) -> io::Result<()> {
         let root = Uri::from_static("/");
-        if self.ignores_probes.load(Relaxed) {
-            return self.get(app, &root, false).await.map(drop);
+        if self.signs.answers_checks.load(Relaxed) {
+            return self.get(app, &root, true).await.map(drop);
         }
-        let mut ordinary = pin!(self.get(app, &root, true));
-        let error = match timeout(HOSTLESS_AFTER, &mut ordinary).await {
-            Ok(Ok(_)) => return Ok(()),
-            Ok(Err(error)) if app.has_refused(&error) => return Err(error),
-            Ok(Err(error)) => Some(error),
-            Err(_) => None,
-        };
-        let hostless = pin!(self.get(app, &root, false));
-        let is_hostless = if let Some(error) = error {
-            hostless.await.map(|_| true).map_err(|_| error)?
-        } else {
-            let either = [(ordinary, false), (hostless, true)];
-            let either = either.map(|(get, is_hostless)| get.map_ok(move |_| is_hostless));
-            select_ok(either).await?.0
-        };
-        self.ignores_probes.store(is_hostless, Relaxed);
+        if !self.answers_hostless.load(Relaxed) {
+            match timeout(HOSTLESS_AFTER, self.get(app, &root, true)).await {
+                Ok(Ok(_)) => return Ok(()),
+                Ok(Err(error)) if app.has_refused(&error) => return Err(error),
+                Ok(Err(_)) | Err(_) => {}
+            }
+        }
+        self.get(app, &root, false).await?;
+        self.answers_hostless.store(true, Relaxed);
         Ok(())
     }
 
-    /// Requests a path on a new connection, and returns the status of the response.
+    /// Requests a path on a new connection, and returns the status of the response. The request
+    /// outlives this future, because a late response shows that the app is slow rather than dead.
     async fn get(&self, app: &App, path: &Uri, has_host: bool) -> io::Result<StatusCode> {
         let mut request = Request::get(path).header(CONNECTION, "close");
         if has_host {
@@ -241,13 +242,20 @@ impl AppHealth {
         }
         let request = request.body(full("")).map_err(io::Error::other)?;
         let mut connection = app.connect().await?;
-        let response = connection.send(request).await;
-        let response = response.map_err(|error| io::Error::other(error.into_error()))?;
-        self.record_answer();
-        let status = response.status();
-        // Hanging up on the body would make many apps log an error.
-        let _ = timeout(HOSTLESS_AFTER / 2, discard(response.into_body())).await;
-        Ok(status)
+        let (signs, (status, received)) = (Arc::clone(&self.signs), oneshot::channel());
+        tokio::spawn(timeout(DEAD_AFTER, async move {
+            match connection.send(request).await {
+                Ok(response) => {
+                    signs.has_answered.store(true, Relaxed);
+                    signs.answers_checks.fetch_or(has_host, Relaxed);
+                    let _ = status.send(Ok(response.status()));
+                    // Hanging up on the body would make many apps log an error.
+                    discard(response.into_body()).await;
+                }
+                Err(error) => drop(status.send(Err(io::Error::other(error.into_error())))),
+            }
+        }));
+        received.await.map_err(io::Error::other)?
     }
 }
 

@@ -12,6 +12,7 @@ use crate::holder::Hold;
 use crate::rules::holds::Outcome;
 use crate::rules::lifecycle::GRACE;
 use crate::rules::target::is_gone;
+use crate::traffic::Keyless;
 
 /// Where a connection leads.
 pub enum Destination {
@@ -20,7 +21,7 @@ pub enum Destination {
     Held(Hold),
     /// To this node's app, without one.
     Keyless {
-        _counted: TaskTrackerToken,
+        _counted: Keyless,
     },
     /// To this node's app, whose side of it is over.
     Closed,

@@ -38,6 +38,7 @@ use crate::forward::Forwarder;
 use crate::health::AppHealth;
 use crate::peers::Peers;
 use crate::ports::admin::AdminPort;
+use crate::ports::client::KeyWatch;
 use crate::ports::listener::{Listener, Port};
 use crate::ports::peer::PeerPort;
 use crate::rules::lifecycle::{Event, Lifecycle};
@@ -211,7 +212,7 @@ impl ProxyNode {
         });
         let listener = Listener::new(Arc::clone(&forwarder), port, trust.admin_tls);
         tasks.spawn_essential("admin listener", listener.run(admin, tasks.stop.clone()));
-        let listener = Listener::new(forwarder, Port::Client, trust.tls);
+        let listener = Listener::new(forwarder, Port::Client(KeyWatch::default()), trust.tls);
         tasks.spawn_essential("client listener", listener.run(clients, stop_accepting));
         let Ready {
             id,

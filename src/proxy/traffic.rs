@@ -1,6 +1,6 @@
 //! What a node has in progress, and the signals with which a stopping node ends it.
 
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use ringpost_base::util::lock::locked;
@@ -17,7 +17,7 @@ pub struct Traffic {
     /// Counts client connections, requests and WebSockets.
     pub all: TaskTracker,
     /// Counts the requests and WebSockets at this node's app that have no key, and so no hold.
-    pub keyless: TaskTracker,
+    keyless: Arc<Mutex<KeylessUse>>,
     /// When the node began to close its connections.
     pub closed_at: SetOnce<Instant>,
     /// Set once the node could no longer wait for a further request's response.
@@ -26,7 +26,35 @@ pub struct Traffic {
     forwarded_at: Mutex<Option<Instant>>,
 }
 
+#[derive(Default)]
+struct KeylessUse {
+    count: usize,
+    ended_at: Option<Instant>,
+}
+
+/// Counts as a request without a key until it is dropped.
+pub struct Keyless(Arc<Mutex<KeylessUse>>);
+
+impl Drop for Keyless {
+    fn drop(&mut self) {
+        let keyless = &mut *locked(&self.0);
+        keyless.count -= 1;
+        keyless.ended_at = Some(Instant::now());
+    }
+}
+
 impl Traffic {
+    pub fn count_keyless(&self) -> Keyless {
+        locked(&self.keyless).count += 1;
+        Keyless(Arc::clone(&self.keyless))
+    }
+
+    /// Returns whether the app has had no request without a key for this long.
+    pub fn is_keyless_settled(&self, delay: Duration) -> bool {
+        let keyless = locked(&self.keyless);
+        keyless.count == 0 && keyless.ended_at.is_none_or(|at| at.elapsed() >= delay)
+    }
+
     pub fn record_forwarded_websocket(&self) {
         *locked(&self.forwarded_at) = Some(Instant::now());
     }

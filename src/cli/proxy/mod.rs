@@ -24,18 +24,30 @@ use super::settings::Settings;
 
 /// Validates the configuration and, unless `--check` is set, runs until the node has stopped.
 pub async fn run(args: ProxyArgs, settings: &Settings) -> CommandResult {
+    link::leave_terminal();
     let signals = Signals::install();
     let rejection =
         |error: ConfigError| rejected(settings.rejection(error.key, &error.value, &error.reason));
     let config = ProxyConfig::try_from(args.node).map_err(rejection)?;
     let id = ProxyNode::check(&config).map_err(rejection)?;
     check_program(&config).map_err(rejected)?;
+    if let Some(file) = &args.process.config
+        && config.runs_app()
+        && !file.is_file()
+    {
+        let reason = "with a command, it must be a regular file, because each node reads it again";
+        return Err(rejection(ConfigError::new(
+            "config",
+            file.display(),
+            reason,
+        )));
+    }
     let (node, format) = (&config.node, args.process.log_format);
     if args.process.check {
         check_certificates(node).map_err(rejection)?;
         process::print_checked(&id, node, settings, node.conflict_warnings())
     } else if config.runs_app() && !link::has_keeper() {
-        run_keeper(&config, signals.listen(), format).await
+        run_keeper(&config, signals.listen_for_app(), format).await
     } else {
         run_node(config, signals.listen(), settings, format).await
     }

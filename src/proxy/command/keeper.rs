@@ -92,8 +92,6 @@ impl Keeper {
             .arg0(arguments.next().unwrap_or_default())
             .args(arguments)
             .env(link::VARIABLE, "1")
-            // Ctrl-C must reach the node only once, through us.
-            .process_group(0)
             .stdin(stdin)
             .spawn()?;
         let node = Pid::from_child(&node);

@@ -96,6 +96,15 @@ pub fn has_keeper() -> bool {
     std::env::var_os(VARIABLE).is_some()
 }
 
+/// Gives a keeper's node a session of its own. The terminal then signals only the keeper, and cannot
+/// suspend the node or its app for writing to it.
+pub fn leave_terminal() {
+    if has_keeper() {
+        // Fails only for the leader of a process group, which a new child is not.
+        let _ = rustix::process::setsid();
+    }
+}
+
 /// Returns the node's end of the link, and the peer port.
 pub fn accept() -> io::Result<(ToKeeper, TcpListener)> {
     // `ps` and `top` would otherwise show the last part of `/proc/self/exe`.

@@ -16,6 +16,7 @@ use std::ffi::OsStr;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::process::CommandExt as _;
+use std::path::Path;
 use std::process::{Command, Stdio};
 
 use tokio::net::TcpSocket;
@@ -33,13 +34,8 @@ const PORTS: std::ops::Range<u16> = 20_000..30_000;
 /// Why the command did not start.
 #[derive(Debug, thiserror::Error)]
 pub enum CommandError {
-    #[error(
-        "cannot run {0:?}: there is no such program, or it is not executable. No shell runs the \
-         command, so give its arguments as separate words"
-    )]
-    NotFound(String),
     #[error("cannot run {0:?}: {1}")]
-    Failed(String, io::Error),
+    Failed(String, String),
     /// Its keys would go to that process, which may be another node's app.
     #[error(
         "another process is already listening at {0} (--upstream): stop it, or give each \
@@ -50,12 +46,23 @@ pub enum CommandError {
 
 /// Fails if the command's program does not exist, which should not have to wait for the cluster.
 pub fn check_program(config: &ProxyConfig) -> Result<(), CommandError> {
-    match config.command.first() {
-        Some(program) if which::which(program).is_err() => {
-            Err(CommandError::NotFound(name(program)))
+    let Some(program) = config
+        .command
+        .first()
+        .filter(|it| which::which(it).is_err())
+    else {
+        return Ok(());
+    };
+    let name = name(program);
+    let reason = match Path::new(program).is_file() {
+        true if name.contains('/') => "it is not executable; see `chmod +x`".to_owned(),
+        true => format!("it is not on the PATH; to run the file in this directory, write ./{name}"),
+        false if name.contains(' ') => {
+            "no shell runs the command, so give its arguments as separate words".to_owned()
         }
-        _ => Ok(()),
-    }
+        false => "there is no such program".to_owned(),
+    };
+    Err(CommandError::Failed(name, reason))
 }
 
 fn name(program: &OsStr) -> String {
@@ -93,7 +100,15 @@ impl AppProcess {
         let has_tls = config.node.admin_tls_cert.is_some();
         let scheme = if has_tls { "https" } else { "http" };
         let (program, arguments) = config.command.split_first().expect("there is a command");
-        let failed = |error| CommandError::Failed(name(program), error);
+        let failed = |error: io::Error| {
+            // The program itself has been found before.
+            let hint = (error.kind() == io::ErrorKind::NotFound)
+                .then_some("; check its interpreter: the #! line, which must not end in CRLF");
+            CommandError::Failed(
+                name(program),
+                format!("{error}{}", hint.unwrap_or_default()),
+            )
+        };
         let mut descendants = Descendants::adopt().map_err(failed)?;
         let mut command = Command::new(program);
         command
@@ -103,8 +118,7 @@ impl AppProcess {
             .env_remove(link::VARIABLE)
             // Some servers would tell systemd that the whole service is ready.
             .env_remove("NOTIFY_SOCKET")
-            // In the terminal's group, Ctrl-C would signal it before its sockets are closed, and
-            // again afterward. Outside of it, reading from the terminal would suspend it.
+            // Without a subreaper, the group is all that identifies its descendants.
             .process_group(0)
             .stdin(Stdio::null());
         descendants.family.command = Some(command.spawn().map_err(failed)?.id().cast_signed());

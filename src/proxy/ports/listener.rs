@@ -21,6 +21,7 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use super::admin::AdminPort;
+use super::client::KeyWatch;
 use crate::capacity;
 use crate::downstream::{self, Exchange, Handler, Policy};
 use crate::error::{Cause, Error, owning};
@@ -34,7 +35,7 @@ use crate::socket::configure_client;
 pub const HEADERS_MAX: usize = 100;
 
 pub enum Port {
-    Client,
+    Client(KeyWatch),
     Admin(AdminPort),
 }
 
@@ -97,7 +98,7 @@ impl Listener {
     }
 
     fn is_for_clients(&self) -> bool {
-        matches!(self.port, Port::Client)
+        matches!(self.port, Port::Client(_))
     }
 
     /// Counts a connection or request that exceeds a limit, and returns its error.
@@ -128,7 +129,7 @@ impl Listener {
         };
         let counters = &self.node.cluster.shared_metrics;
         let stream = tls.accept(tcp).await.inspect_err(|_| match self.port {
-            Port::Client => counters.tls_errors.inc(),
+            Port::Client(_) => counters.tls_errors.inc(),
             Port::Admin(_) => counters.admin_tls_errors.inc(),
         })?;
         Ok(tls::Socket::Right(Box::new(stream.into())))
@@ -286,12 +287,12 @@ impl Handler for Connection {
                 ));
             }
             let mut reply = match port {
-                Port::Client => {
+                Port::Client(keys) => {
                     let origin = Origin {
                         address: Some(client.to_canonical()),
                         connection: Some(self.id),
                     };
-                    super::client::handle(node, request, sender, origin, exchange).await
+                    super::client::handle(keys, node, request, sender, origin, exchange).await
                 }
                 Port::Admin(port) => {
                     port.authorize(node, &request, sender)?;

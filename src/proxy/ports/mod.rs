@@ -7,7 +7,7 @@
 //! [`listener`] accepts and limits the connections of the first two.
 
 pub mod admin;
-mod client;
+pub mod client;
 pub mod listener;
 pub mod peer;
 mod status;
