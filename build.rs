@@ -1,13 +1,14 @@
 //! Compiles the schemas in `proto/`. Uses protox, so that building does not require `protoc`.
 //!
-//! This is the build script for `ringpost-net` and `ringpost-protocol`. Those crates refer to this
-//! file and to `proto/` through symbolic links, which `cargo package` resolves.
+//! This is the build script for `ringpost-net`, `ringpost-proxy` and `ringpost-protocol`. They refer
+//! to this file and to `proto/` through symbolic links, which `cargo package` resolves.
 
 use std::error::Error;
 
 use tonic_prost_build::Builder;
 
 const GOSSIP: &str = "ringpost/peer/v1/gossip.proto";
+const ROSTER: &str = "ringpost/proxy/v1/roster.proto";
 /// The rest of the peer protocol, and the on-disk format. Both import the schema for partition data.
 const PEER: &str = "ringpost/peer/v1/peer.proto";
 const JOURNAL: &str = "ringpost/disk/v1/journal.proto";
@@ -28,7 +29,8 @@ const JSON_BYTES: &str = r#"#[serde(with = "super::json")]"#;
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=proto");
     match env!("CARGO_PKG_NAME") {
-        "ringpost-net" => compile_gossip(),
+        "ringpost-net" => compile(GOSSIP),
+        "ringpost-proxy" => compile(ROSTER),
         _ => compile_peer_and_disk().and_then(|()| compile_centrifuge()),
     }
 }
@@ -40,8 +42,8 @@ fn between_nodes() -> Builder {
         .bytes(".ringpost")
 }
 
-fn compile_gossip() -> Result<(), Box<dyn Error>> {
-    between_nodes().compile_fds(protox::compile([GOSSIP], ["proto"])?)?;
+fn compile(schema: &str) -> Result<(), Box<dyn Error>> {
+    between_nodes().compile_fds(protox::compile([schema], ["proto"])?)?;
     Ok(())
 }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use criterion::{Criterion, criterion_group, criterion_main};
 use ringpost::id::{Generation, NodeId, StreamKey, UserId};
-use ringpost_cluster::ring::view::{Member, MemberState, Standing, View};
+use ringpost_cluster::ring::view::{Member, MemberState, View};
 use ringpost_cluster::ring::{Partitions, Seed};
 use ringpost_map::advertised::Storage;
 use ringpost_protocol::client::{Outgoing, RequestLimits, Shared, TransientMessages, json};
@@ -36,7 +36,6 @@ fn view() -> View {
         leaving: false,
         restarts: false,
         unstable: None,
-        standing: Standing::FULL,
         state: MemberState::Alive,
     });
     let me = NodeId::new("node-0").expect("a valid ID");

@@ -56,7 +56,7 @@ pub struct ClientAddress {
 pub fn is_a_proxy(node: &Target) -> String {
     format!(
         "{node} is a proxy node, and this command needs `ringpost serve`. A proxy node supports only \
-         status, health and locate, all on its admin address"
+         status, health, locate and remove, all on its admin address"
     )
 }
 

@@ -98,6 +98,61 @@ pub struct StatusArgs {
     pub query: AdminQuery,
 }
 
+/// Remove a node from the cluster.
+///
+/// For `ringpost proxy`, give the peer address of a node whose machine is gone for good. Its keys
+/// then stop waiting for it, and so does a node that is starting. If its app were still running,
+/// those keys would be on two instances, so the command refuses a node that answers.
+///
+/// For `ringpost serve`, a live member transfers its clients and replicas to the other nodes, and then exits. For an
+/// absent member, the command first reports what would be lost. It prints progress until the
+/// removal is complete.
+///
+/// A removed node that is restarted joins as a new member. After --accept-loss or --force, it
+/// cannot rejoin until its data directory is emptied.
+#[derive(Debug, Args)]
+#[command(
+    args_override_self = true,
+    after_help = "\
+Examples:
+  # Stop waiting for a proxy node whose machine is gone
+  ringpost remove --node http://127.0.0.1:7201 10.0.0.3:7101
+
+  # Remove one node of `serve`
+  ringpost remove --node http://127.0.0.1:7201 n3
+
+  # Restore the quorum after n2 and n3 were permanently lost
+  ringpost remove --node http://127.0.0.1:7201 --force n2 n3
+
+Exit codes: 0 on success, 1 if the removal was rejected or did not complete."
+)]
+pub struct RemoveArgs {
+    #[command(flatten)]
+    pub query: AdminQuery,
+
+    /// Abandon an absent member, or a running member's missing data directory, even if it holds the
+    /// only in-sync replicas of some partitions
+    #[arg(long)]
+    pub accept_loss: bool,
+
+    /// Like --accept-loss, but works without a quorum. Make sure that the absent nodes have
+    /// stopped: if they are only unreachable, the cluster never receives the writes that they
+    /// accept
+    #[arg(long)]
+    pub force: bool,
+
+    /// Also remove members whose ID is NAME with a higher trailing number, one at a time. Waits for
+    /// each to stop, but does not stop it. Succeeds if no member matches. Use this after scaling
+    /// down on Kubernetes
+    #[arg(long, conflicts_with = "force")]
+    pub and_higher: bool,
+
+    /// ID of the node to remove, or a proxy node's peer address. For `serve`, you can list several
+    /// only with --accept-loss or --force
+    #[arg(value_name = "NAME", required = true)]
+    pub members: Vec<String>,
+}
+
 /// Flags shared by the commands that query the admin API.
 #[derive(Debug, Args)]
 pub struct AdminQuery {

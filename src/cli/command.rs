@@ -2,7 +2,7 @@
 
 use clap::Parser;
 
-use super::args::{HealthArgs, LocateArgs, StatusArgs};
+use super::args::{HealthArgs, LocateArgs, RemoveArgs, StatusArgs};
 use super::manual::{CompletionsArgs, ManArgs};
 
 /// A consistent-hash-ring WebSocket cluster with no broker.
@@ -20,6 +20,7 @@ pub enum Cli {
     Locate(LocateArgs),
     Status(StatusArgs),
     Health(HealthArgs),
+    Remove(RemoveArgs),
     Completions(CompletionsArgs),
     Man(ManArgs),
 }

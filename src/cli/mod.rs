@@ -21,6 +21,7 @@ mod process;
 #[cfg(feature = "proxy")]
 mod proxy;
 mod proxy_status;
+mod remove;
 mod request;
 #[cfg(feature = "serve")]
 mod serve;
@@ -61,6 +62,7 @@ fn run() -> CommandResult {
         Cli::Locate(args) => run_async(request::locate(args)),
         Cli::Status(args) => run_async(status::run(args)),
         Cli::Health(args) => run_async(request::health(args)),
+        Cli::Remove(args) => run_async(remove::run(args)),
         Cli::Completions(args) => Ok(manual::completions(&args, Cli::command())),
         Cli::Man(args) => manual::pages(&args, Cli::command()),
     }

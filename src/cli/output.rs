@@ -39,11 +39,11 @@ pub fn flush_log() {
 }
 
 /// Like [`print`], but never blocks the caller. Pending log lines are flushed first.
-pub fn print_in_background(text: String) {
+pub fn print_in_background(text: String) -> thread::JoinHandle<()> {
     thread::spawn(move || {
         flush_log();
         print(&text);
-    });
+    })
 }
 
 /// Prints `text` to standard output, ending with a single newline. Ignores a closed pipe.

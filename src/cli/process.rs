@@ -5,6 +5,7 @@ use std::convert::Infallible;
 use std::io::ErrorKind;
 use std::net::TcpListener;
 use std::process::ExitCode;
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
@@ -183,14 +184,23 @@ impl Requests {
 
 /// Prints the ready line with the bound addresses. They are printable ASCII, so `Debug` formatting
 /// yields valid JSON strings.
-pub fn announce(ready: &Ready) {
+pub fn announce(ready: &Ready) -> JoinHandle<()> {
     let id = &ready.id;
     let url = &ready.url;
     let peer = &ready.peer;
     let admin = &ready.admin;
     print_in_background(format!(
         r#"{{"ready":true,"id":"{id}","url":{url:?},"peer":{peer:?},"admin":{admin:?}}}"#
-    ));
+    ))
+}
+
+/// Like [`announce`], but waits for the line to be printed, unless standard output is blocked.
+#[cfg(feature = "proxy")]
+pub async fn announce_and_wait(ready: &Ready) {
+    let (printing, deadline) = (announce(ready), Instant::now() + Duration::from_secs(1));
+    while !printing.is_finished() && Instant::now() < deadline {
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
 }
 
 /// Reports to systemd what the node is waiting for, and then that it is ready. Never returns.

@@ -18,7 +18,10 @@ pub fn findings(cluster: &Value) -> Vec<String> {
         let field = |name: &str| member[name].as_str();
         let differing = |name: &str| field(name).filter(|value| cluster[name] != *value);
         let findings = [
-            field("why_out").map(|reason| format!("out       {id} is not in the ring: {reason}")),
+            field("why_out")
+                .filter(|_| member["app"] != "none")
+                .map(|reason| format!("out       {id} is not in the ring: {reason}")),
+            field("waiting").map(|advice| format!("waiting   {advice}")),
             field("not_ready").map(|reason| format!("unready   {id}: {reason}")),
             field("app_error")
                 .map(|error| format!("app       {id}'s app failed its check: {error}")),

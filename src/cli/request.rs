@@ -5,7 +5,10 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use bytes::Bytes;
+use hyper::Request;
 use hyper::header::HeaderValue;
+use hyper::http::request::Builder;
 use ringpost_base::util::json::parse_value;
 use ringpost_client::{Target, Token, http, percent_encode};
 use serde_json::Value;
@@ -17,15 +20,25 @@ use super::outcome::CommandResult;
 use super::outcome::Failure;
 use super::output::{print, print_diagnostic, table};
 
-/// Sends a GET request and returns the response body.
-async fn get(
+/// Far more than the cluster view of 1,000 members.
+const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
+
+/// Sends a request without a body, and returns the response body.
+async fn call(
     node: &Target,
-    path: &str,
+    request: Builder,
     authorization: Option<HeaderValue>,
     limit: Duration,
 ) -> Result<String, Failure> {
     let has_credential = authorization.is_some();
-    let body = timeout(limit, http::get(node, path, authorization))
+    let sending = http::send(
+        node,
+        request,
+        authorization,
+        Bytes::new(),
+        RESPONSE_BYTES_MAX,
+    );
+    let body = timeout(limit, sending)
         .await
         .map_err(|_| format!("no response from {node} within {limit:?}"))?
         .map_err(|error| explain(&error, has_credential))?;
@@ -46,7 +59,7 @@ pub async fn locate(args: LocateArgs) -> CommandResult {
     let mut code = ExitCode::SUCCESS;
     for user in &args.users {
         let path = format!("/locate?user={}", percent_encode(user));
-        let response = get(&node, &path, token.clone(), args.timeout).await;
+        let response = call(&node, Request::get(path), token.clone(), args.timeout).await;
         match response.and_then(|text| Ok((parse_from_node(&node, &text)?, text))) {
             Ok((_, text)) if args.json => print(&text),
             Ok((located, _)) => rows.push(columns.map(|field| match field {
@@ -68,14 +81,25 @@ pub async fn locate(args: LocateArgs) -> CommandResult {
 
 /// Sends a GET request to the admin API and returns the response body.
 pub async fn get_admin(query: &AdminQuery, path: &str) -> Result<String, Failure> {
+    call_admin(query, Request::get(path)).await
+}
+
+/// Like [`get_admin`], with any method.
+pub async fn call_admin(query: &AdminQuery, request: Builder) -> Result<String, Failure> {
     let key = query.api_key_file.as_deref().map(authorization);
-    get(&query.server.node(), path, key.transpose()?, query.timeout).await
+    call(
+        &query.server.node(),
+        request,
+        key.transpose()?,
+        query.timeout,
+    )
+    .await
 }
 
 /// `ringpost health`: runs a liveness or readiness check against one node.
 pub async fn health(args: HealthArgs) -> CommandResult {
     let path = if args.ready { "/readyz" } else { "/healthz" };
-    print(&get(&args.server.node(), path, None, args.timeout).await?);
+    print(&call(&args.server.node(), Request::get(path), None, args.timeout).await?);
     Ok(ExitCode::SUCCESS)
 }
 

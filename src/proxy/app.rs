@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::config::AppAddress;
 use crate::rules::reuse::{Suspension, Usage};
-use crate::socket::{Socket, connect_tcp, connect_unix, is_exhaustion};
+use crate::socket::{Fence, Fenced, Socket, connect_tcp, connect_unix, is_exhaustion};
 use crate::upstream::{Pool, Upstream};
 
 /// Timeout for connecting to the app, which only expires if its listen backlog is full.
@@ -31,15 +31,17 @@ pub struct App {
     /// What its name resolved to at the last check, starting with the address that last worked.
     resolved: Mutex<Arc<[SocketAddr]>>,
     idle: Mutex<(Pool, Suspension)>,
+    fence: Arc<Fence>,
     started_at: Instant,
 }
 
 impl App {
-    pub fn new(address: AppAddress, idle_max: usize) -> Self {
+    pub fn new(address: AppAddress, idle_max: usize, fence: Arc<Fence>) -> Self {
         Self {
             address,
             resolved: Mutex::default(),
             idle: Mutex::new((Pool::new(IDLE_TIMEOUT, idle_max), Suspension::default())),
+            fence,
             started_at: Instant::now(),
         }
     }
@@ -72,7 +74,8 @@ impl App {
     }
 
     pub async fn connect(&self) -> io::Result<Upstream> {
-        Upstream::new(timeout(CONNECT_TIMEOUT, self.open_socket()).await??).await
+        let socket = timeout(CONNECT_TIMEOUT, self.open_socket()).await??;
+        Upstream::new(Fenced::wrap(socket, &self.fence)).await
     }
 
     async fn open_socket(&self) -> io::Result<Socket> {

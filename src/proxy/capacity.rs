@@ -7,14 +7,15 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
-use ringpost_base::id::NodeId;
 use ringpost_base::util::lock::locked;
+
+use crate::rules::member::ProcessId;
 
 /// How many connections are kept free for requests, unless that is more than a quarter of all.
 const RESERVE: usize = 1024;
 
 /// The node that a stream leads to, or `None` for this node's app.
-type Destination = Option<NodeId>;
+type Destination = Option<ProcessId>;
 
 pub struct Capacity {
     /// The number of incoming connections and streams that the open file limit allows together.
@@ -55,7 +56,7 @@ impl Capacity {
         })
     }
 
-    fn needs_ports(&self, destination: Option<&NodeId>) -> bool {
+    fn needs_ports(&self, destination: Option<&ProcessId>) -> bool {
         destination.is_some() || self.app_needs_ports
     }
 
@@ -94,10 +95,7 @@ impl Capacity {
         let streams = &mut *locked(&self.streams);
         self.check(streams, &destination)?;
         streams.files += 1;
-        *streams
-            .by_destination
-            .entry(destination.clone())
-            .or_default() += 1;
+        *streams.by_destination.entry(destination).or_default() += 1;
         let capacity = Arc::clone(self);
         Ok(Slot {
             capacity,
@@ -158,8 +156,8 @@ mod tests {
     use super::*;
 
     fn fill(capacity: &Arc<Capacity>, to: Option<&str>) -> Vec<Slot> {
-        let to = to.map(|id| NodeId::new(id).unwrap());
-        std::iter::from_fn(|| capacity.reserve(to.clone()).ok()).collect()
+        let to = to.map(|id| ProcessId(id.len() as u64));
+        std::iter::from_fn(|| capacity.reserve(to).ok()).collect()
     }
 
     #[test]

@@ -16,6 +16,7 @@ use ringpost_base::config::values::duration_text;
 use ringpost_base::config::{ConfigError, NodeConfig, memory, parse_duration, parts};
 use ringpost_base::id::{NODE_ID_BYTES_MAX, NodeId};
 
+use crate::rules::failover::Failover;
 use crate::rules::holds::Timing;
 use crate::rules::key::{InvalidSource, KeySource};
 use crate::rules::lifecycle::Plan;
@@ -79,7 +80,21 @@ pub struct ProxySettings {
           help_heading = MOVING)]
     rebalance: Option<Rebalance>,
 
-    /// Unique name of this node in the cluster. Default: HOST-PORT of its peer address
+    /// How long a silent node's keys wait, until most nodes know that its app has been killed: 3s to
+    /// 1h, or never. A node that is cut off stops serving after two thirds of it. Default: 15s
+    #[arg(long, env = "RINGPOST_FAILOVER", value_name = "TIME|never", value_parser = failover,
+          default_value = "15s", hide_default_value = true, help_heading = "Node")]
+    failover: Failover,
+
+    /// Run without an app, only to vote and forward. Two nodes need a witness to survive the loss of
+    /// a machine. Default: false
+    #[arg(long, env = "RINGPOST_WITNESS", value_name = "BOOL",
+          value_parser = BoolishValueParser::new(), action = ArgAction::Set, num_args = 0..=1,
+          require_equals = true, default_value = "false", default_missing_value = "true",
+          hide_default_value = true, hide_possible_values = true, help_heading = "Node")]
+    witness: bool,
+
+    /// Name of this node, which is also its place on the ring. Default: HOST-PORT of its peer address
     #[arg(long, env = "RINGPOST_ID", value_name = "NAME", value_parser = NodeId::new,
           help_heading = "Node")]
     id: Option<NodeId>,
@@ -122,6 +137,17 @@ fn rebalance(text: &str) -> Result<Rebalance, &'static str> {
     const INVALID: &str = "it must be never, or a duration of at most 24h, such as 30s or 2m";
     let period = (text != "never").then(|| up_to_a_day(text).ok_or(INVALID));
     period.transpose().map(Rebalance)
+}
+
+fn failover(text: &str) -> Result<Failover, &'static str> {
+    const INVALID: &str = "it must be never, or a duration of 3s to 1h, such as 15s";
+    let time = || {
+        parse_duration(text)
+            .ok()
+            .filter(|it| (Failover::MIN..=Failover::MAX).contains(it))
+    };
+    let time = (text != "never").then(|| time().ok_or(INVALID));
+    time.transpose().map(Failover)
 }
 
 /// Where the app listens.
@@ -185,7 +211,7 @@ fn health_path(text: &str) -> Result<Uri, &'static str> {
 /// The configuration of a proxy node.
 #[derive(Debug, Clone)]
 pub struct ProxyConfig {
-    /// Empty for a sidecar.
+    /// Empty for a sidecar or a witness.
     pub command: Vec<OsString>,
     pub upstream: Option<AppAddress>,
     pub keys: Vec<KeySource>,
@@ -193,6 +219,9 @@ pub struct ProxyConfig {
     pub allows_keyless: bool,
     pub drain_timeout: Duration,
     pub timing: Timing,
+    pub failover: Failover,
+    pub is_stateless: bool,
+    pub is_witness: bool,
     /// The value of `--id`. [`Self::node_id`] returns the ID that the node uses.
     id: Option<NodeId>,
     pub node: NodeConfig,
@@ -213,7 +242,11 @@ impl TryFrom<ProxySettings> for ProxyConfig {
         };
         let rebalance = args.rebalance.map_or(rebalance, |it| it.0);
         match &args.upstream {
-            _ if !args.command.is_empty() => {}
+            upstream if args.witness && (upstream.is_some() || !args.command.is_empty()) => {
+                let reason = "a witness has no app, so it takes neither a command nor --upstream";
+                return Err(ConfigError::new("witness", "", reason));
+            }
+            _ if args.witness || !args.command.is_empty() => {}
             None => {
                 let reason = "it is required without a command; to have the node run your app, \
                               add its command, as in `-- node server.js`";
@@ -228,7 +261,7 @@ impl TryFrom<ProxySettings> for ProxyConfig {
             }
             Some(_) => {}
         }
-        if let Some(period) = rebalance.filter(|_| !is_declared) {
+        if let Some(period) = rebalance.filter(|_| !is_declared && !args.witness) {
             let reason = format!(
                 "keys can move between running apps only if you describe the app with {CHOICES}"
             );
@@ -254,6 +287,9 @@ impl TryFrom<ProxySettings> for ProxyConfig {
             health_path: args.health_path,
             allows_keyless: args.allow_keyless || args.stateless,
             drain_timeout: args.drain_timeout,
+            failover: args.failover,
+            is_stateless: args.stateless,
+            is_witness: args.witness,
             id: args.id,
             node: args.shared,
         })
@@ -269,7 +305,20 @@ impl ProxyConfig {
         Plan {
             runs_app: self.runs_app(),
             drain_timeout: self.drain_timeout,
+            failover: self.failover,
         }
+    }
+
+    /// Returns how long this node's holds must outlast it if it does not say goodbye.
+    pub(crate) fn linger(&self) -> Duration {
+        let is_sidecar = !self.runs_app() && !self.is_witness;
+        self.timing.handoff_delay * u32::from(is_sidecar)
+    }
+
+    /// Returns the value of `--key`, in its canonical spelling.
+    pub(crate) fn key_sources(&self) -> String {
+        let sources = self.keys.iter().map(ToString::to_string);
+        sources.collect::<Vec<_>>().join(",")
     }
 
     /// Returns the defaults for a memory limit of `limit` bytes, as pairs of TOML key and value.

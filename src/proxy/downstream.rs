@@ -37,7 +37,7 @@ use crate::rules::headers::{
 };
 use crate::rules::lifecycle::GRACE;
 use crate::rules::reuse::{Origin, Usage};
-use crate::rules::target::{Key, owner};
+use crate::rules::target::Key;
 use crate::socket::{BUFFER_BYTES, Lent, Socket};
 use crate::tunnel::{Tunnel, Upgraded};
 
@@ -128,9 +128,9 @@ impl Drop for Wait<'_> {
         } else {
             let owner = self
                 .key
-                .and_then(|key| owner(&view, view.partitions.at(key.0)));
+                .and_then(|key| view.owner(view.partitions.at(key.0)));
             (
-                owner.map_or(&view.me, |it| &it.id),
+                &owner.unwrap_or(&view.me).name,
                 "an app to accept the request",
             )
         };

@@ -1,36 +1,37 @@
 //! Drives the node's [lifecycle](crate::rules::lifecycle): feeds it events, and does what it says.
 
 use std::net::SocketAddr;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::FutureExt as _;
 use futures_util::future::OptionFuture;
 use ringpost_base::util::lock::locked;
-use ringpost_cluster::membership::Input;
-use ringpost_net::peer::{self, Command};
+use ringpost_net::runtime::tasks::wait_until;
 use tokio::net::TcpSocket;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
 use crate::command::link::Report;
 use crate::command::{AppProcess, CommandError};
 use crate::forward::Forwarder;
-use crate::rules::lifecycle::{Action, Event, Load, Signal};
-use crate::rules::mode::AppState;
+use crate::membership::replace_if_different;
+use crate::rules::lifecycle::{Action, Event, Load, Phase, Signal};
 
 /// How often a stopping node checks what it is waiting for.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How often the log says that an app has yet to exit.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(10);
+/// How long a node waits for a silent member to take its goodbye. The others pass it on.
+const GOODBYE_TIMEOUT: Duration = Duration::from_millis(1500);
 
 pub struct Driver {
     pub node: Arc<Forwarder>,
-    pub gossip: mpsc::Sender<Command>,
+    /// The roster's events.
+    pub events: mpsc::UnboundedReceiver<Event>,
+    pub reports: watch::Sender<Report>,
     /// The runtime for the app's checks.
     pub control: Handle,
     pub admin: SocketAddr,
@@ -42,87 +43,87 @@ pub struct Driver {
     pub stop_checking: CancellationToken,
 }
 
+/// The app's processes, and what has been logged about them.
+struct Tended {
+    process: AppProcess,
+    signal: Option<Signal>,
+    exit: Option<Event>,
+    remind_at: Instant,
+}
+
 impl Driver {
-    /// Runs until the node has left. Returns the exit code of its app, or 0 if it has run none.
+    /// Runs until the node has left or has been fenced, and its app has exited. Returns the exit
+    /// code of that app, or 0 if the node has run none.
     pub async fn run(
         mut self,
-        events: &mut mpsc::UnboundedReceiver<Event>,
-        reports: &watch::Sender<Report>,
+        orders: &mut mpsc::UnboundedReceiver<Event>,
     ) -> Result<u8, CommandError> {
-        let (node, origin) = (Arc::clone(&self.node), Instant::now());
-        let handle = |event| locked(&node.lifecycle).handle(origin.elapsed(), event);
-        if !node.config.runs_app() {
+        let node = Arc::clone(&self.node);
+        if !node.config.runs_app() && !node.config.is_witness {
             self.check_app();
         }
-        let mut joined = pin!(node.cluster.join().fuse());
-        let (mut app, mut outcome) = (None::<AppProcess>, Ok(0));
-        let (mut last_signal, mut last_exit, mut left_at) = (None, None, origin);
-        let mut remind_at = origin;
+        let (mut app, mut failure, mut left_at) = (None::<Tended>, None, None);
         loop {
-            if let Some(process) = &mut app {
-                let signal = locked(&node.lifecycle).signal(origin.elapsed());
-                if std::mem::replace(&mut last_signal, signal) != signal {
-                    self.log_signal(signal);
-                    remind_at = Instant::now() + REMINDER_INTERVAL;
-                } else if signal.is_some() && Instant::now() >= remind_at {
-                    warn!(node = %node.cluster.me, pid = process.family().command,
-                        "stopping: the app has not exited, so its keys are still waiting");
-                    remind_at += REMINDER_INTERVAL;
-                }
-                let exit = process.tend(signal);
-                let status = process.family().status;
-                if std::mem::replace(&mut last_exit, exit) != exit
-                    && let Some(exit) = exit
-                {
-                    self.log_exit(exit, status, signal.is_some());
-                    handle(exit);
-                }
-                outcome = Ok(status.unwrap_or(0));
+            // A stop that was ordered before the node has joined must keep the app from starting.
+            while let Ok(event) = orders.try_recv().or_else(|_| self.events.try_recv()) {
+                self.handle(event);
             }
-            let (action, is_stopping) = {
+            if let Some(app) = &mut app {
+                self.tend(app);
+            }
+            let (action, phase, is_stopping) = {
                 let load = self.load();
                 let mut lifecycle = locked(&node.lifecycle);
-                (
-                    lifecycle.poll(origin.elapsed(), load),
-                    lifecycle.is_stopping(),
-                )
+                let action = lifecycle.poll(self.now(), load);
+                (action, lifecycle.phase(), lifecycle.is_stopping())
             };
-            let family = app.as_ref().map_or_default(|it| it.family().clone());
-            let report = Report {
-                family,
-                is_stopping,
-            };
-            reports.send_if_modified(|it| std::mem::replace(it, report.clone()) != report);
+            replace_if_different(&self.reports, |it| &mut it.is_stopping, is_stopping);
             match action {
                 Some(Action::StartApp) => match self.start_app().await {
-                    Ok(process) => app = Some(process),
+                    Ok(started) => app = Some(started),
                     Err(error) => {
-                        outcome = Err(error);
-                        handle(Event::AppExited);
+                        failure = Some(error);
+                        self.handle(Event::AppExited);
                     }
                 },
-                Some(Action::LeaveRing) => self.leave_ring().await,
+                Some(Action::LeaveRing) => {
+                    info!(node = %node.cluster.me, keys = node.cluster.holder.count(), "stopping: left the ring");
+                    node.membership.with(|roster, _| roster.drain());
+                }
                 Some(Action::Close) => self.close(),
-                Some(Action::Goodbye) => {
-                    self.announce(Input::Leave).await;
-                    left_at = Instant::now();
+                Some(Action::Goodbye { has_let_go }) => {
+                    node.membership
+                        .with(|roster, now| roster.leave(now, has_let_go));
+                    left_at = Some(std::time::Instant::now());
                 }
+                Some(Action::Halt) => node.tasks.stop.cancel(),
                 Some(Action::StopRouting) => drop(node.cluster.traffic.has_stopped_routing.set(())),
-                Some(Action::Exit) => {
-                    sleep_until(left_at + peer::FINAL_PACKETS_DELAY).await;
-                    return outcome;
-                }
+                Some(Action::Exit) => break,
                 None => tokio::select! {
-                    Some(event) = events.recv() => handle(event),
-                    () = &mut joined => {
-                        handle(Event::Joined);
-                        self.serve_once_checked();
-                    }
-                    Some(()) = OptionFuture::from(app.as_mut().map(AppProcess::changed)) => {}
-                    () = sleep(POLL_INTERVAL), if is_stopping => {}
+                    Some(event) = orders.recv() => self.handle(event),
+                    Some(event) = self.events.recv() => self.handle(event),
+                    Some(()) = OptionFuture::from(app.as_mut().map(|it| it.process.changed())) => {}
+                    () = sleep(POLL_INTERVAL), if phase > Phase::Serving => {}
                 },
             }
         }
+        if let Some(left_at) = left_at {
+            let has_said_goodbye = || node.membership.with(|roster, _| roster.has_said_goodbye());
+            wait_until(left_at + GOODBYE_TIMEOUT, has_said_goodbye).await;
+            self.reports.send_modify(|report| report.has_left = true);
+        }
+        failure.map_or_else(
+            || Ok(app.and_then(|it| it.process.family().status).unwrap_or(0)),
+            Err,
+        )
+    }
+
+    fn now(&self) -> Duration {
+        self.node.membership.origin.elapsed()
+    }
+
+    fn handle(&self, event: Event) {
+        locked(&self.node.lifecycle).handle(self.now(), event);
     }
 
     fn load(&self) -> Load {
@@ -135,66 +136,35 @@ impl Driver {
         })
     }
 
-    async fn announce(&self, input: Input) {
-        // Fails only if the node has stopped.
-        let _ = self.gossip.send(Command::Input(input)).await;
-    }
-
-    async fn start_app(&mut self) -> Result<AppProcess, CommandError> {
+    async fn start_app(&mut self) -> Result<Tended, CommandError> {
         self.reserved_port = None;
         let Forwarder { config, app, .. } = &*self.node;
         let process = AppProcess::start(config, app, self.admin).await?;
         info!(node = %self.node.cluster.me, app = %app.address, pid = process.family().command,
             "started the app, and waiting for it to answer");
         self.check_app();
-        Ok(process)
+        Ok(Tended {
+            process,
+            signal: None,
+            exit: None,
+            remind_at: Instant::now(),
+        })
     }
 
-    /// Starts to check the app, and to gossip its state.
+    /// Starts to check the app, and to announce its state.
     fn check_app(&self) {
-        let (node, gossip) = (Arc::clone(&self.node), self.gossip.clone());
+        let node = Arc::clone(&self.node);
         let checking = async move {
-            let mut states = node.health.state.subscribe();
-            let advertising = async {
-                while states.changed().await.is_ok() {
-                    let state = states.borrow().unwrap_or(AppState::Down);
-                    let _ = gossip
-                        .send(Command::Input(Input::Advertise(state.into())))
-                        .await;
-                }
-            };
             let (cluster, config) = (&node.cluster, &node.config);
-            let watching = node
-                .health
-                .watch(&cluster.me, config, &node.app, &cluster.holder);
-            tokio::join!(advertising, watching);
+            let announce = |state| node.membership.with(|roster, _| roster.set_app(state));
+            node.health
+                .watch(&cluster.me, config, &node.app, &cluster.holder, announce)
+                .await;
         };
         let (_guard, stop) = (self.control.enter(), self.stop_checking.clone());
         self.node
             .tasks
             .spawn_essential_until(stop, "health", checking);
-    }
-
-    /// Announces that the node serves: once its command answers, or a sidecar's app has been checked.
-    fn serve_once_checked(&self) {
-        let (node, gossip) = (Arc::clone(&self.node), self.gossip.clone());
-        self.node.tasks.spawn(async move {
-            let is_checked = |it: &Option<AppState>| {
-                it.is_some_and(|it| it == AppState::Passing || !node.config.runs_app())
-            };
-            let _ = node.health.state.subscribe().wait_for(is_checked).await;
-            let _ = gossip.send(Command::Input(Input::Serve)).await;
-        });
-    }
-
-    async fn leave_ring(&self) {
-        let cluster = &self.node.cluster;
-        info!(node = %cluster.me, keys = cluster.holder.count(), "stopping: left the ring");
-        let drain = Input::Drain {
-            is_leaving: false,
-            restarts: false,
-        };
-        self.announce(drain).await;
     }
 
     fn close(&self) {
@@ -206,25 +176,38 @@ impl Driver {
         info!(node = %cluster.me, "stopping: closing all connections");
     }
 
-    fn log_signal(&self, signal: Option<Signal>) {
+    /// Sends the signals that are due, and tells the lifecycle and the keeper about any exit.
+    fn tend(&self, app: &mut Tended) {
         let node = &self.node.cluster.me;
-        match signal {
-            Some(Signal::Terminate) => {
-                info!(%node, "stopping: sent SIGTERM to the app, whose keys move once it has exited");
+        let signal = locked(&self.node.lifecycle).signal(self.now());
+        let exit = app.process.tend(signal);
+        let family = app.process.family();
+        replace_if_different(&self.reports, |it| &mut it.family, family.clone());
+        let is_new = std::mem::replace(&mut app.signal, signal) != signal;
+        if is_new || Instant::now() >= app.remind_at {
+            app.remind_at = Instant::now() + REMINDER_INTERVAL;
+            match signal {
+                None => {}
+                Some(_) if !is_new => warn!(%node, pid = family.command,
+                    "stopping: the app has not exited, so its keys are still waiting"),
+                Some(Signal::Terminate) => {
+                    info!(%node, "stopping: sent SIGTERM to the app, whose keys move once it has exited");
+                }
+                Some(Signal::Kill) => error!(%node, "stopping: sent SIGKILL to the app"),
             }
-            Some(Signal::Kill) => error!(%node, "stopping: sent SIGKILL to the app"),
-            None => {}
         }
-    }
-
-    fn log_exit(&self, exit: Event, status: Option<u8>, was_signaled: bool) {
-        let node = &self.node.cluster.me;
-        match (exit, was_signaled) {
-            (Event::AppExited, true) => info!(%node, status, "the app has exited"),
-            (Event::AppExited, false) => error!(%node, status, "the app has exited by itself"),
-            (_, true) => {}
-            (_, false) => error!(%node, status,
-                "the command has exited, but left processes behind; it must stay in the foreground"),
+        if std::mem::replace(&mut app.exit, exit) != exit
+            && let Some(exit) = exit
+        {
+            let status = family.status;
+            match (exit, signal) {
+                (Event::AppExited, Some(_)) => info!(%node, status, "the app has exited"),
+                (Event::AppExited, None) => error!(%node, status, "the app has exited by itself"),
+                (_, Some(_)) => {}
+                (_, None) => error!(%node, status,
+                    "the command has exited, but left processes behind; it must stay in the foreground"),
+            }
+            self.handle(exit);
         }
     }
 }

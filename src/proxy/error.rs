@@ -12,6 +12,7 @@ use ringpost_base::id::NodeId;
 use ringpost_base::limits::admission::Limit;
 
 use crate::rules::headers::{EVENT_STREAM, EventSource};
+use crate::rules::roster::DismissError;
 
 /// The body of a request or response: either streamed from the previous hop, or our own.
 pub type Body = BoxBody<Bytes, hyper::Error>;
@@ -39,6 +40,8 @@ pub enum Error {
          /v1/cluster, /v1/log-filter, /locate, /metrics, /healthz and /readyz"
     )]
     NotFound,
+    #[error("cannot remove {0}: {1}")]
+    NotRemoved(String, DismissError),
     #[error("the body has more than {0} bytes")]
     TooLarge(usize),
     #[error("the Content-Type must be application/json")]
@@ -107,6 +110,7 @@ impl Error {
             Self::Unauthorized => StatusCode::UNAUTHORIZED,
             Self::Forbidden(_) => StatusCode::FORBIDDEN,
             Self::NotFound => StatusCode::NOT_FOUND,
+            Self::NotRemoved(..) => StatusCode::CONFLICT,
             Self::TooLarge(_) => StatusCode::PAYLOAD_TOO_LARGE,
             Self::NotJson => StatusCode::UNSUPPORTED_MEDIA_TYPE,
             Self::AddressOverLimit | Self::AddressOverRate => StatusCode::TOO_MANY_REQUESTS,

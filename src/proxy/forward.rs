@@ -17,7 +17,6 @@ use hyper::header::{CONNECTION, UPGRADE};
 use hyper::{Request, Response, StatusCode};
 use ringpost_base::id::NodeId;
 use ringpost_base::util::lock::locked;
-use ringpost_cluster::ring::view::{Member, PeerId, View};
 use ringpost_net::runtime::controls::ProcessControls;
 use ringpost_net::runtime::log_throttle::LogThrottle;
 use ringpost_net::runtime::tasks::Tasks;
@@ -34,15 +33,18 @@ use crate::error_log::{ErrorLog, Summary};
 use crate::health::AppHealth;
 use crate::holder::Hold;
 use crate::lease::{Destination, Lease};
+use crate::membership::Membership;
 use crate::peers::{Call, Offer, Peers};
 use crate::rules::headers::{
     CLOSE, EventSource, has_event_stream, is_last_message, prepare_response,
 };
 use crate::rules::holds::{Kind, Outcome};
 use crate::rules::lifecycle::{GRACE, Lifecycle, Phase};
+use crate::rules::member::{AppState, ProcessId};
 use crate::rules::reuse::{Reuse, Usage, has_body};
 use crate::rules::search::Search;
-use crate::rules::target::{Key, Refusal, Target, any_members, is_gone, is_in_ring};
+use crate::rules::target::{Key, Refusal, Target};
+use crate::rules::view::{Member, View};
 use crate::socket::is_exhaustion;
 use crate::tunnel::{Tunnel, Upgraded};
 use crate::upstream::Upstream;
@@ -54,13 +56,14 @@ const SETTLE_TIMEOUT: Duration = Duration::from_millis(100);
 pub struct Forwarder {
     pub config: ProxyConfig,
     pub cluster: Arc<Cluster>,
+    pub membership: Arc<Membership>,
     pub lifecycle: Mutex<Lifecycle>,
     pub app: App,
     pub health: AppHealth,
     pub peers: Arc<Peers>,
     pub capacity: Arc<Capacity>,
     pub errors: ErrorLog,
-    pub controls: Box<dyn ProcessControls>,
+    pub controls: Arc<dyn ProcessControls>,
     pub tasks: Tasks,
     pub slow_app_log: Mutex<LogThrottle>,
 }
@@ -90,12 +93,20 @@ impl Forwarder {
     /// Returns why this node should get no clients, or `None` if it is ready.
     pub fn why_not_ready(&self) -> Option<String> {
         let phase = locked(&self.lifecycle).phase();
+        let starting = || "the node is starting".to_owned();
         match phase {
-            Phase::Joining | Phase::Serving => {
-                let waits_for_app = phase == Phase::Serving && self.config.runs_app();
-                let starting = self.health.why_starting().filter(|_| waits_for_app);
-                starting.or_else(|| self.cluster.why_not_ready())
+            Phase::Joining => Some(
+                self.membership
+                    .obstacle()
+                    .map_or_else(starting, |it| it.to_string()),
+            ),
+            Phase::Serving => {
+                // The view follows the roster, and says whether requests can be routed.
+                let me = &self.cluster.view().me.profile;
+                let is_starting = !me.has_joined() || me.app == AppState::Starting;
+                is_starting.then(|| self.health.why_starting().unwrap_or_else(starting))
             }
+            Phase::Fenced => Some("the node has been fenced".to_owned()),
             Phase::Draining(_) | Phase::Left => Some("the node is stopping".to_owned()),
         }
     }
@@ -109,12 +120,12 @@ impl Forwarder {
                 usage,
             };
             let members = match key {
-                Some(_) => Vec::from_iter(view.member(&node)),
-                None => any_members(&view),
+                Some(_) => Vec::from_iter(view.member(node)),
+                None => view.any_members(),
             };
             let mut first_refusal = None;
             for member in members {
-                match self.offer(member, offer.clone()).await {
+                match self.offer(member, offer).await {
                     Ok(route) => return Ok(route),
                     Err(refusal) => first_refusal.get_or_insert(refusal),
                 };
@@ -125,16 +136,16 @@ impl Forwarder {
     }
 
     /// Finds the member that would get a request with this key, without creating a hold.
-    pub async fn locate(&self, key: Key) -> Result<Member, Error> {
+    pub async fn locate(&self, key: Key) -> Result<Arc<Member>, Error> {
         self.search(|view, node, referrer| async move {
-            let member = view.member(&node).ok_or_else(is_down)?;
-            if node == view.me {
-                self.cluster.holder.locate(key, referrer.as_ref())?;
+            let member = view.member(node).ok_or_else(is_down)?;
+            if node == view.me.process {
+                self.cluster.holder.locate(key, referrer)?;
             } else {
                 let upstream = self.call(member, &Call::Locate(key, referrer)).await?;
-                self.peers.keep(member.into(), upstream);
+                self.peers.keep(member.process, upstream);
             }
-            Ok(member.clone())
+            Ok(Arc::clone(member))
         })
         .await
     }
@@ -142,10 +153,10 @@ impl Forwarder {
     /// Runs a [`Search`], calling `attempt` with the current view, the node to ask and its referrer.
     async fn search<T, F: Future<Output = Result<T, Refusal>>>(
         &self,
-        attempt: impl Fn(Arc<View>, NodeId, Option<NodeId>) -> F,
+        attempt: impl Fn(Arc<View>, ProcessId, Option<ProcessId>) -> F,
     ) -> Result<T, Error> {
         let started = Instant::now();
-        let mut search = Search::new(&self.cluster.me, self.config.timing.handoff_delay);
+        let mut search = Search::new(self.cluster.process, self.config.timing.handoff_delay);
         // This lasts until the request has a lease, so a stopping node sees no gap.
         let _in_progress = self.cluster.traffic.all.token();
         let stopped = &self.cluster.traffic.has_stopped_routing;
@@ -158,8 +169,7 @@ impl Forwarder {
                 if let Some(pause) = pause.take() {
                     Box::pin(self.pause(&mut search, pause)).await;
                 }
-                let (node, referrer) = (search.node.clone(), search.referrer.clone());
-                attempt(self.cluster.view(), node, referrer).await
+                attempt(self.cluster.view(), search.node, search.referrer).await
             };
             let result = tokio::select! {
                 biased;
@@ -171,19 +181,24 @@ impl Forwarder {
                 Ok(found) => return Ok(found),
                 Err(refusal) => refusal,
             };
-            let node = search.node.clone();
-            if let Refusal::Full(reason) = refusal {
-                return Err(Error::Unavailable(Cause { node, reason }));
-            }
+            let (node, is_final) = (search.node, matches!(refusal, Refusal::Final(_)));
             pause = search.advance(&refusal, rand::random());
             if pause.is_some() {
-                cause = Some(Cause::new(&node, refusal));
+                cause = Some(Cause::new(&self.cluster.view().name(node), refusal));
+            }
+            if is_final {
+                break;
             }
         }
         if stopped.initialized() {
             cause.get_or_insert_with(|| Cause::new(&self.cluster.me, "it is stopping"));
         }
-        let silent = || Cause::new(&search.node, "it does not respond");
+        let silent = || {
+            Cause::new(
+                &self.cluster.view().name(search.node),
+                "it does not respond",
+            )
+        };
         Err(Error::Unavailable(cause.unwrap_or_else(silent)))
     }
 
@@ -200,15 +215,15 @@ impl Forwarder {
     }
 
     /// Offers a request to one member, which may be this node.
-    pub async fn offer(&self, member: &Member, offer: Offer) -> Result<Route, Refusal> {
+    pub async fn offer(&self, member: &Arc<Member>, offer: Offer) -> Result<Route, Refusal> {
         let usage = offer.usage;
         let is_closed = self.cluster.traffic.closed_at.initialized();
         if is_closed && usage == Usage::Stream {
-            return Err(Refusal::Full("it is stopping".to_owned()));
+            return Err(Refusal::Final("it is stopping".to_owned()));
         }
-        if member.id != self.cluster.me {
-            let slot = self.reserve(usage, Some(&member.id))?;
-            let lease = Lease::new(&self.cluster, Destination::Peer(member.into()), slot);
+        if member.process != self.cluster.process {
+            let slot = self.reserve(usage, Some(member.process))?;
+            let lease = Lease::new(&self.cluster, Destination::Peer(Arc::clone(member)), slot);
             // A local request should not pay for the size of this future.
             let upstream = Box::pin(self.call(member, &Call::Offer(offer))).await?;
             return Ok(Route {
@@ -223,7 +238,7 @@ impl Forwarder {
             _ => self.admit(&offer).map_err(|refusal| match refusal {
                 // If the app itself is waiting for this request, it would never exit.
                 Refusal::Releasing(_) if self.cluster.holder.with(|it, _| it.awaits_exit()) => {
-                    Refusal::Full("it is stopping, and keeps the key until it exits".to_owned())
+                    Refusal::Final("it is stopping, and keeps the key until it exits".to_owned())
                 }
                 refusal => refusal,
             })?,
@@ -231,19 +246,23 @@ impl Forwarder {
         self.connect(hold, usage).await
     }
 
-    fn reserve(&self, usage: Usage, peer: Option<&NodeId>) -> Result<Option<Slot>, Refusal> {
-        let slot = (usage == Usage::Stream).then(|| self.capacity.reserve(peer.cloned()));
+    fn reserve(&self, usage: Usage, peer: Option<ProcessId>) -> Result<Option<Slot>, Refusal> {
+        let slot = (usage == Usage::Stream).then(|| self.capacity.reserve(peer));
         // The log line names the request's target, which may have plenty of room.
-        let full = |reason| Refusal::Full(format!("{} is full: {reason}", self.cluster.me));
+        let full = |reason| Refusal::Final(format!("{} is full: {reason}", self.cluster.me));
         slot.transpose().map_err(full)
     }
 
     async fn call(&self, member: &Member, call: &Call) -> Result<Upstream, Refusal> {
-        let process = PeerId::from(member);
+        let process = member.process;
         tokio::select! {
             biased;
-            // A node that is paused or cut off never answers, so wait only until gossip says so.
-            () = self.cluster.until(|view| is_gone(view, &process)) => Err(is_down()),
+            // A node that is paused or cut off never answers, so wait only until the roster says so.
+            () = self.cluster.until(|view| view.is_unreachable(process)) => {
+                let is_member = self.cluster.view().member(process).is_some();
+                let cut = || Refusal::Final("it does not answer this node's heartbeats".to_owned());
+                Err(if is_member { cut() } else { is_down() })
+            }
             result = self.peers.offer(member, call) => result,
         }
     }
@@ -255,17 +274,16 @@ impl Forwarder {
     }
 
     fn admit(&self, offer: &Offer) -> Result<Option<Hold>, Refusal> {
-        let (holder, me) = (&self.cluster.holder, &self.cluster.me);
+        let holder = &self.cluster.holder;
         let kind = match offer.usage {
             Usage::Stream => Kind::Stream,
             Usage::Request(_) => Kind::Exchange,
         };
         match &offer.target {
-            Target::Key(key) => holder.accept(*key, offer.referrer.as_ref(), kind).map(Some),
-            Target::Node(id) if id != me => Err(is_down()),
+            Target::Key(key) => holder.accept(*key, offer.referrer, kind).map(Some),
             _ if self.cluster.traffic.closed_at.initialized() => Err(Refusal::OutOfRing),
-            Target::Node(_) if holder.count() > 0 => Ok(None),
-            _ if is_in_ring(&self.cluster.view(), me) => Ok(None),
+            Target::Own if holder.count() > 0 => Ok(None),
+            _ if self.cluster.view().me.is_in_ring => Ok(None),
             _ => Err(Refusal::OutOfRing),
         }
     }
@@ -285,7 +303,7 @@ impl Forwarder {
             }),
             // Leave whatever becomes free to requests.
             Err(error) if usage == Usage::Stream && is_exhaustion(&error) => {
-                Err(Refusal::Full(self.cannot_connect(&error)))
+                Err(Refusal::Final(self.cannot_connect(&error)))
             }
             Err(error) => Err(Refusal::NotNow(self.cannot_connect(&error))),
         }
@@ -413,7 +431,7 @@ impl Forwarder {
 
     /// Returns the node whose app a lease leads to.
     pub fn destination<'a>(&'a self, lease: &'a Lease) -> &'a NodeId {
-        let peer = lease.peer().map(|peer| &peer.node);
+        let peer = lease.peer().map(|peer| &peer.name);
         peer.unwrap_or(&self.cluster.me)
     }
 
@@ -508,10 +526,10 @@ impl Forwarder {
     }
 
     /// Keeps a connection whose exchange is complete, if it may be reused.
-    fn keep(&self, mut upstream: Upstream, peer: Option<&PeerId>, usage: Usage, reuse: Reuse) {
+    fn keep(&self, mut upstream: Upstream, peer: Option<&Arc<Member>>, usage: Usage, reuse: Reuse) {
         match (peer, usage, reuse) {
             (_, _, Reuse::Nobody) | (_, Usage::Stream, _) => {}
-            (Some(peer), ..) => self.peers.keep(peer.clone(), upstream),
+            (Some(peer), ..) => self.peers.keep(peer.process, upstream),
             (None, Usage::Request(origin), Reuse::SameAddress) => {
                 // A connection that has carried a body stays with its origin.
                 upstream.reserved_for.get_or_insert(origin.any_connection());
@@ -551,7 +569,8 @@ impl Forwarder {
         if let Some(deadline) = deadline {
             self.cluster.metrics.counts.moved.inc();
             let destination = std::mem::replace(&mut lease.destination, Destination::Closed);
-            let is_release = matches!(destination, Destination::Held(_));
+            let is_release =
+                matches!(&destination, Destination::Held(it) if it.released_at.initialized());
             Box::pin(tunnel.close(deadline, Some(destination))).await;
             if is_release
                 && tunnel.is_server_behind()
@@ -567,5 +586,5 @@ impl Forwarder {
 }
 
 fn is_down() -> Refusal {
-    Refusal::NotNow("it is down".to_owned())
+    Refusal::NotNow("it is no member".to_owned())
 }

@@ -12,7 +12,7 @@ use hyper::{Request, StatusCode, Uri};
 use ringpost_base::id::NodeId;
 use ringpost_base::util::lock::locked;
 use ringpost_net::runtime::log_throttle::LogThrottle;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
@@ -21,7 +21,7 @@ use crate::config::{AppAddress, ProxyConfig};
 use crate::error::{full, with_sources};
 use crate::holder::Holder;
 use crate::rules::health::{Health, LEAVE_AFTER, Refusals};
-use crate::rules::mode::AppState;
+use crate::rules::member::AppState;
 use crate::socket::is_exhaustion;
 use crate::upstream::discard;
 
@@ -42,8 +42,6 @@ const START_WARNING_DELAY: Duration = Duration::from_secs(5);
 
 /// What is known about the app's health.
 pub struct AppHealth {
-    /// `None` until the first check has ended.
-    pub state: watch::Sender<Option<AppState>>,
     signs: Arc<Signs>,
     /// Whether a request has failed since the last check.
     has_failed: AtomicBool,
@@ -73,7 +71,6 @@ struct Findings {
 impl AppHealth {
     pub fn new(address: AppAddress) -> Self {
         Self {
-            state: watch::Sender::new(None),
             signs: Arc::default(),
             has_failed: AtomicBool::new(false),
             answers_hostless: AtomicBool::new(false),
@@ -112,9 +109,16 @@ impl AppHealth {
         is_dead.then(|| findings.describe("has answered nothing for a minute"))
     }
 
-    /// Checks the app, and publishes its state. Never returns.
-    pub async fn watch(&self, node: &NodeId, config: &ProxyConfig, app: &App, holder: &Holder) {
-        let origin = Instant::now();
+    /// Checks the app, and passes each new state to `announce`. Never returns.
+    pub async fn watch(
+        &self,
+        node: &NodeId,
+        config: &ProxyConfig,
+        app: &App,
+        holder: &Holder,
+        announce: impl Fn(AppState),
+    ) {
+        let (origin, mut announced) = (Instant::now(), None);
         locked(&self.findings).answered_at = Some(origin);
         let (mut health, mut refusals) = (Health::default(), Refusals::default());
         let (mut full_log, mut start_log) = (LogThrottle::default(), LogThrottle::default());
@@ -138,7 +142,11 @@ impl AppHealth {
                     warn!(%node, keys, "moving all keys away, because the app refuses connections");
                 }
             }
-            let state = health.record(error.is_none(), started, origin.elapsed());
+            let state = match health.record(error.is_none(), started, origin.elapsed()) {
+                // Whoever runs a sidecar's app may be waiting for the sidecar to be ready.
+                AppState::Starting if !config.runs_app() => AppState::Down,
+                state => state,
+            };
             let reason = error.map(|error| with_sources(&error));
             {
                 let findings = &mut *locked(&self.findings);
@@ -152,12 +160,9 @@ impl AppHealth {
                     "still waiting for the app: it must listen on $PORT, or at the address that \
                      --upstream names");
             }
-            if self
-                .state
-                .send_if_modified(|it| it.replace(state) != Some(state))
-                && !is_starting
-            {
+            if announced.replace(state) != Some(state) {
                 log_state(node, app, state, reason);
+                announce(state);
             }
             let is_eager = is_starting && was_refused;
             sleep(if is_eager {
@@ -272,6 +277,7 @@ impl Findings {
 
 fn log_state(node: &NodeId, app: &AppAddress, state: AppState, reason: Option<&str>) {
     match state {
+        AppState::Absent | AppState::Starting => {}
         AppState::Passing => info!(%node, %app, "the app is healthy"),
         AppState::Failing => warn!(%node, %app, reason, "the app failed a check"),
         AppState::Down => {

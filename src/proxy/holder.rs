@@ -7,12 +7,12 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use ringpost_base::id::NodeId;
 use ringpost_base::util::lock::locked;
 use tokio::sync::{Notify, SetOnce};
 use tokio::time::Instant;
 
 use crate::rules::holds::{Holds, Kind, Outcome};
+use crate::rules::member::ProcessId;
 use crate::rules::target::{Key, Refusal};
 
 pub struct Holder {
@@ -56,7 +56,7 @@ impl Holder {
     }
 
     /// See [`Holds::locate`].
-    pub fn locate(&self, key: Key, referrer: Option<&NodeId>) -> Result<(), Refusal> {
+    pub fn locate(&self, key: Key, referrer: Option<ProcessId>) -> Result<(), Refusal> {
         self.with(|holds, now| holds.locate(now, key, referrer))
             .inspect_err(|refusal| self.on_refusal(refusal))
     }
@@ -65,7 +65,7 @@ impl Holder {
     pub fn accept(
         self: &Arc<Self>,
         key: Key,
-        referrer: Option<&NodeId>,
+        referrer: Option<ProcessId>,
         kind: Kind,
     ) -> Result<Hold, Refusal> {
         let state = &mut *locked(&self.state);

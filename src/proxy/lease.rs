@@ -2,7 +2,6 @@
 
 use std::sync::{Arc, OnceLock};
 
-use ringpost_cluster::ring::view::PeerId;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
@@ -11,12 +10,13 @@ use crate::cluster::Cluster;
 use crate::holder::Hold;
 use crate::rules::holds::Outcome;
 use crate::rules::lifecycle::GRACE;
-use crate::rules::target::is_gone;
+use crate::rules::member::ProcessId;
+use crate::rules::view::{Member, View};
 use crate::traffic::Keyless;
 
 /// Where a connection leads.
 pub enum Destination {
-    Peer(PeerId),
+    Peer(Arc<Member>),
     /// To this node's app, with a key.
     Held(Hold),
     /// To this node's app, without one.
@@ -27,12 +27,14 @@ pub enum Destination {
     Closed,
 }
 
-/// The right to use a connection. Only a key's holder revokes it because of the key. Any other node
-/// does so only when it stops, or when the node that the connection leads to is down.
+/// The right to use a connection. Only a key's holder revokes it because of the key. Otherwise, a
+/// node does so when it stops, or when the node at the connection's other end has fallen silent.
 pub struct Lease {
     cluster: Arc<Cluster>,
     pub destination: Destination,
-    /// When a lease without a hold was first seen to be revoked.
+    /// The node that has forwarded the request to this one.
+    pub entry: Option<ProcessId>,
+    /// When the lease was first seen to be revoked, unless that was by a release.
     revoked_at: OnceLock<Instant>,
     /// Set for a stream.
     _slot: Option<Slot>,
@@ -44,6 +46,7 @@ impl Lease {
         Self {
             cluster: Arc::clone(cluster),
             destination,
+            entry: None,
             revoked_at: OnceLock::new(),
             _slot: slot,
             _in_progress: cluster.traffic.all.token(),
@@ -51,7 +54,7 @@ impl Lease {
     }
 
     /// Returns the node that the connection leads to, or `None` for this node's app.
-    pub fn peer(&self) -> Option<&PeerId> {
+    pub fn peer(&self) -> Option<&Arc<Member>> {
         match &self.destination {
             Destination::Peer(peer) => Some(peer),
             _ => None,
@@ -68,14 +71,20 @@ impl Lease {
     /// Completes once the connection must be closed, which may be the case already. Returns the
     /// deadline for closing it gracefully.
     pub async fn revoked(&self) -> Instant {
-        let closed = self.cluster.traffic.closed_at.wait();
-        match &self.destination {
-            Destination::Held(hold) => return *hold.released_at.wait().await + GRACE,
-            Destination::Peer(peer) => tokio::select! {
-                _ = closed => {}
-                () = self.cluster.until(|view| is_gone(view, peer)) => {}
+        let (hold, peer) = match &self.destination {
+            Destination::Held(hold) => (Some(hold), None),
+            _ => (None, self.peer().map(|peer| peer.process)),
+        };
+        let ended_at = hold.map_or(&self.cluster.traffic.closed_at, |it| &it.released_at);
+        let is_cut = |view: &View| {
+            peer.is_some_and(|it| view.is_unreachable(it))
+                || self.entry.is_some_and(|it| view.is_silent(it))
+        };
+        tokio::select! {
+            at = ended_at.wait() => if hold.is_some() {
+                return *at + GRACE;
             },
-            Destination::Keyless { .. } | Destination::Closed => drop(closed.await),
+            () = self.cluster.until(is_cut), if peer.is_some() || self.entry.is_some() => {}
         }
         *self.revoked_at.get_or_init(Instant::now) + GRACE
     }
@@ -93,10 +102,12 @@ impl Lease {
     pub fn why_revoked(&self) -> &'static str {
         if self.cluster.traffic.closed_at.initialized() {
             "this node is stopping, and the app did not respond in time"
-        } else if self.peer().is_none() {
+        } else if self.revoked_at.get().is_none() {
             "it released the key, and its app did not respond in time"
+        } else if self.peer().is_some() {
+            "it fell silent or left before it responded"
         } else {
-            "it was declared down before it responded"
+            "the node that forwarded the request fell silent"
         }
     }
 

@@ -9,22 +9,23 @@
 //!                 +--> app, if the entry node is the holder
 //! ```
 //!
-//! Gossip tells a node which nodes have a healthy app, and the ring of those nodes gives each key an
+//! Heartbeats tell a node which nodes have a healthy app, and the ring of those nodes gives each key an
 //! *owner*. The owner takes a key that is not in use, and is then its *holder*. When the ring
 //! changes, the key stays until its holder releases it, so the old instance has finished before the
 //! new one starts. `docs/reference/proxy.md` has the complete rules.
 //!
 //! # Reading order
 //!
-//! 1. [`rules`] makes every decision, without I/O. Start with [`rules::target`], which is the ring,
-//!    and [`rules::holds`].
-//! 2. `cluster` joins the cluster, and passes each view to the `holder`. `health` checks the app.
+//! 1. [`rules`] makes every decision, without I/O. Start with [`rules::view`], which is the ring,
+//!    [`rules::holds`] and [`rules::roster`].
+//! 2. `membership` runs the roster over its `lines`, and `cluster` passes each view of it to the
+//!    `holder`. `health` checks the app.
 //! 3. `ports` accepts requests from clients, from the app, and from other nodes.
 //! 4. `forward` takes a request to its target. It arrives on a `downstream` connection, and leaves
 //!    on an `upstream` one, to the `app` or to one of the `peers`. A `lease` says for how long, and
 //!    `capacity` whether there is room.
 //! 5. `tunnel` relays a WebSocket once the app has accepted it.
-//! 6. `error_log` and [`metrics`] tell the operator what went wrong.
+//! 6. `error_log`, `advice` and [`metrics`] tell the operator what went wrong.
 //! 7. `node` starts all of this. The `driver` takes it through its lifecycle, in which it starts and
 //!    ends the app's [`command`], and waits for the `traffic`.
 
@@ -35,6 +36,8 @@
     reason = "not a public API"
 )]
 
+mod admission;
+mod advice;
 mod app;
 mod capacity;
 mod cluster;
@@ -48,6 +51,8 @@ mod forward;
 mod health;
 mod holder;
 mod lease;
+mod lines;
+mod membership;
 pub mod metrics;
 mod node;
 mod peers;
@@ -57,6 +62,7 @@ mod socket;
 mod traffic;
 mod tunnel;
 mod upstream;
+pub mod wire;
 
 pub use self::config::{ProxyConfig, ProxySettings};
 pub use self::node::{ProxyNode, StartError, StopError};

@@ -36,8 +36,10 @@ readings! {
         gauge proxy_in_ring: bool,
         /// Number of members in the ring.
         gauge proxy_ring_members: usize,
-        /// Whether this node's app counts as healthy (1 or 0).
+        /// Whether this node's app counts as healthy (1 or 0). Always 1 for a witness.
         gauge proxy_app_up: bool,
+        /// Number of silent nodes that keys, or this node's start, are waiting for.
+        gauge proxy_awaited_nodes: usize,
         /// Number of keys that this node holds, including idle ones.
         gauge proxy_holds: usize,
         /// Total number of idle keys that this node forgot, because it held a million.

@@ -1,7 +1,7 @@
 //! Starts a proxy node, and stops it.
 //!
-//! All connections are served on the *network* threads. Gossip and the app's checks have a thread
-//! of their own, so that load does not make a healthy node look dead.
+//! All connections are served on the *network* threads. Heartbeats and the app's checks have a
+//! thread of their own, so that load does not make a healthy node look dead.
 
 use std::io;
 use std::net::TcpListener;
@@ -10,11 +10,11 @@ use std::sync::{Arc, Mutex};
 use ringpost_base::config::{ConfigError, NodeConfig};
 use ringpost_base::error::RunError;
 use ringpost_base::id::{Generation, NodeId};
+use ringpost_base::metrics::shared::SharedMetrics;
 use ringpost_base::util::lock::locked;
-use ringpost_cluster::ring::view::{Member, Standing};
 use ringpost_net::credentials::{self, ApiKeys, Files, PeerTls, Reloadable, ServerTls};
 use ringpost_net::listen::addresses::{BindError, BoundSocket, Ready};
-use ringpost_net::peer::{self, GossipDriver, PeerGate};
+use ringpost_net::peer::{self, PeerGate, Seeds};
 use ringpost_net::runtime::clock::{Clock as _, SystemClock};
 use ringpost_net::runtime::controls::ProcessControls;
 use ringpost_net::runtime::local_ports;
@@ -26,6 +26,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
+use crate::admission::Admission;
 use crate::app::App;
 use crate::capacity::Capacity;
 use crate::cluster::Cluster;
@@ -36,13 +37,16 @@ use crate::driver::Driver;
 use crate::error_log::ErrorLog;
 use crate::forward::Forwarder;
 use crate::health::AppHealth;
+use crate::membership::Membership;
 use crate::peers::Peers;
 use crate::ports::admin::AdminPort;
 use crate::ports::client::KeyWatch;
 use crate::ports::listener::{Listener, Port};
 use crate::ports::peer::PeerPort;
 use crate::rules::lifecycle::{Event, Lifecycle};
-use crate::rules::mode::{AppState, MODE, POLICY};
+use crate::rules::member::{AppState, Profile, Status};
+use crate::rules::roster::Memory;
+use crate::wire::{Description, MODE};
 
 /// Why a node could not start. No threads or tasks are left running.
 #[derive(Debug, thiserror::Error)]
@@ -72,8 +76,6 @@ pub struct ProxyNode {
     ready: Ready,
     forwarder: Arc<Forwarder>,
     supervisor: Arc<Supervisor>,
-    /// Set if another process has taken this node's ID.
-    replaced: watch::Receiver<Option<RunError>>,
     /// `None` once the node is running.
     driver: Mutex<Option<Driver>>,
     reloads: watch::Sender<()>,
@@ -95,11 +97,13 @@ impl ProxyNode {
         Ok(socket.listen(&Handle::current())?.into_std()?)
     }
 
-    /// Starts a node. When this returns, it is listening, but does nothing else until [`Self::run`].
+    /// Starts a node, which keeps `reports` up to date. `memory` is from the last report of its
+    /// predecessor. When this returns, the node is listening, but may not have joined its cluster.
     pub fn start(
         config: ProxyConfig,
-        peer_port: &TcpListener,
-        controls: impl ProcessControls + 'static,
+        (peer_port, memory): (&TcpListener, Memory),
+        reports: &watch::Sender<Report>,
+        controls: Arc<dyn ProcessControls>,
     ) -> Result<Self, StartError> {
         let clients = BoundSocket::new("listen", config.node.listen)?;
         let admin = BoundSocket::new("admin-listen", config.node.admin_listen)?;
@@ -108,6 +112,7 @@ impl ProxyNode {
         let (upstream, reserved_port) = if let Some(upstream) = &config.upstream {
             (upstream.clone(), None)
         } else {
+            // A witness keeps this port, so that nothing could ever answer there.
             let socket = command::reserve_port()?;
             (
                 AppAddress::Loopback(socket.local_addr()?.port()),
@@ -119,60 +124,51 @@ impl ProxyNode {
             &config.node,
             clients.address,
             peer_address,
-            admin.address,
+            admin_address,
         );
         let trust = Trust::load(&id, &config.node)?;
         let halt = CancellationToken::new();
         let network = Threads::start("ringpost-net", config.node.network_threads(), &halt)?;
-        let control = Threads::start("ringpost-gossip", 1, &halt)?;
-        let clients = clients.listen(&network.handle)?;
-        let peers = {
-            let _guard = network.handle.enter();
-            tokio::net::TcpListener::from_std(peer_port.try_clone()?)?
-        };
-        let admin = admin.listen(&network.handle)?;
+        let control = Threads::start("ringpost-roster", 1, &halt)?;
+        let [on_network, on_control] = [&network, &control].map(|threads| threads.handle.clone());
+        let (clients, admin) = (clients.listen(&on_network)?, admin.listen(&on_network)?);
+        let _guard = on_network.enter();
+        let peers = tokio::net::TcpListener::from_std(peer_port.try_clone()?)?;
 
-        let generation = Generation(SystemClock.unix_ms());
-        let me = Member {
-            weight: config.node.weight,
-            metadata: AppState::Down.into(),
-            standing: Standing::NONE,
-            ..Member::new(id.clone(), generation, &ready.peer, &ready.url)
-        };
-        let membership = peer::membership(&config.node, MODE, me).with_policy(POLICY);
-        let cluster = Arc::new(Cluster::new(&config, membership.view()));
-        let gate = PeerGate::new(
-            id.clone(),
-            &config.node,
-            MODE,
-            trust.peers,
-            Arc::clone(&cluster) as _,
-        );
-        let gate = Arc::new(gate);
-        let gossip = GossipDriver::new(membership, config.node.seeds.clone(), Arc::clone(&gate));
-        let metrics = Arc::clone(&cluster.shared_metrics);
+        let me = profile(&config, &ready, &memory);
+        let metrics = Arc::<SharedMetrics>::default();
+        let gate = peer_gate(&config, &me, trust.peers, &metrics);
+        let (roster_events, events) = mpsc::unbounded_channel();
+        let membership =
+            Membership::new(&config, (me, memory), &gate, roster_events, reports.clone());
+        let snapshot = membership.snapshots.borrow().clone();
+        let cluster = Arc::new(Cluster::new(&config, snapshot, Arc::clone(&metrics)));
         let supervisor = Arc::new(Supervisor::new(id.clone(), metrics, halt));
         let tasks = Tasks::supervised(&supervisor);
-        let app_needs_ports = upstream.port().is_some();
-        let capacity = Capacity::new(open_files_max(), local_ports::count(), app_needs_ports);
+        let capacity = Capacity::new(
+            open_files_max(),
+            local_ports::count(),
+            upstream.port().is_some(),
+        );
         let forwarder = Arc::new(Forwarder {
             errors: ErrorLog::new(id, Arc::clone(&cluster.metrics)),
             lifecycle: Lifecycle::new(config.plan()).into(),
             health: AppHealth::new(upstream.clone()),
-            app: App::new(upstream, capacity.spare),
+            app: App::new(upstream, capacity.spare, Arc::clone(&membership.fence)),
             capacity,
             config,
             cluster,
+            membership,
             peers: Arc::new(Peers::new(Arc::clone(&gate))),
-            controls: Box::new(controls),
+            controls,
             slow_app_log: Mutex::default(),
             tasks: tasks.clone(),
         });
-        let [on_network, on_control] = [&network, &control].map(|threads| threads.handle.clone());
-        let (commands, stop_accepting) = (gossip.commands.clone(), tasks.stop.child_token());
+        let stop_accepting = tasks.stop.child_token();
         let driver = Driver {
             node: Arc::clone(&forwarder),
-            gossip: commands.clone(),
+            events,
+            reports: reports.clone(),
             control: on_control.clone(),
             admin: admin_address,
             reserved_port,
@@ -184,29 +180,24 @@ impl ProxyNode {
             ready,
             forwarder: Arc::clone(&forwarder),
             supervisor,
-            replaced: gossip.ended.subscribe(),
             driver: Some(driver).into(),
             reloads: watch::Sender::default(),
         };
-        {
-            let _guard = on_control.enter();
-            node.spawn_background(gossip, trust.files);
-        }
+        node.spawn_background(&on_control, trust.files);
 
-        let _guard = on_network.enter();
-        let server = peer::Server {
-            gate,
-            commands,
-            gossip: on_control,
-            services: Arc::new(PeerPort(Arc::clone(&forwarder))),
-            tasks: tasks.clone(),
-        };
-        peer::serve(peers, server);
-        // Questions share the connections to peers, so they belong on the same threads.
-        let (cluster, peers) = (Arc::clone(&forwarder.cluster), Arc::clone(&forwarder.peers));
-        let subtasks = tasks.clone();
-        let tending = async move { cluster.tend_holds(&peers, &subtasks).await };
-        tasks.spawn_essential("holds", tending);
+        let services = Arc::new(PeerPort {
+            node: Arc::clone(&forwarder),
+            control: on_control,
+        });
+        peer::serve(
+            peers,
+            peer::Server {
+                gate,
+                gossip: None,
+                services,
+                tasks: tasks.clone(),
+            },
+        );
         let port = Port::Admin(AdminPort {
             api_keys: trust.api_keys,
         });
@@ -214,41 +205,36 @@ impl ProxyNode {
         tasks.spawn_essential("admin listener", listener.run(admin, tasks.stop.clone()));
         let listener = Listener::new(forwarder, Port::Client(KeyWatch::default()), trust.tls);
         tasks.spawn_essential("client listener", listener.run(clients, stop_accepting));
+        Ok(node)
+    }
+
+    /// Spawns the tasks that belong to no connection. The current runtime must be the network's.
+    fn spawn_background(&self, control: &Handle, files: Files) {
         let Ready {
             id,
             url,
             peer,
             admin,
-        } = &node.ready;
-        let NodeConfig { cluster, seeds, .. } = &node.forwarder.config.node;
+        } = &self.ready;
+        let NodeConfig { cluster, seeds, .. } = &self.forwarder.config.node;
         tracing::info!(node = %id, url, peer, admin, cluster, seeds = seeds.join(","), "started");
-        Ok(node)
-    }
-
-    /// Spawns gossip and the other background tasks on the current runtime.
-    fn spawn_background(&self, driver: GossipDriver, files: Files) {
-        let forwarder = Arc::clone(&self.forwarder);
-        if let Err(error) = credentials::check_certificates(&forwarder.config.node) {
-            tracing::warn!(node = %self.ready.id, %error, "a certificate will not be accepted");
+        if let Err(error) = credentials::check_certificates(&self.forwarder.config.node) {
+            tracing::warn!(node = %id, %error, "a certificate will not be accepted");
         }
-        let views = driver.views.subscribe();
-        let reloads = self.reloads.subscribe();
-        let tasks = &self.forwarder.tasks;
-        tasks.spawn_essential("gossip", driver.run());
+        // Questions share the connections to peers, so they belong on the same threads.
+        let (node, tasks) = (Arc::clone(&self.forwarder), &self.forwarder.tasks);
+        let tending = async move { node.cluster.tend_holds(&node.peers, &node.tasks).await };
+        tasks.spawn_essential("holds", tending);
+        let (node, reloads) = (Arc::clone(&self.forwarder), self.reloads.subscribe());
+        let _guard = control.enter();
         tasks.spawn_essential("background", async move {
-            let Forwarder {
-                config,
-                cluster,
-                app,
-                peers,
-                ..
-            } = &*forwarder;
             tokio::join!(
-                cluster.follow(views),
-                cluster.warn_without_seeds(config),
-                app.expire(),
-                peers.expire(),
-                files.follow(&cluster.shared_metrics, reloads, async |_| {}),
+                node.membership.run(&node.tasks),
+                node.cluster.follow(node.membership.snapshots.subscribe()),
+                crate::advice::log(&node),
+                node.app.expire(),
+                node.peers.expire(),
+                files.follow(&node.cluster.shared_metrics, reloads, async |_| {}),
             );
         });
     }
@@ -267,29 +253,71 @@ impl ProxyNode {
         self.reloads.send_replace(());
     }
 
-    /// Joins the cluster, runs the app, and stops as `events` demand. Returns the app's exit code,
-    /// or 0 if the node has run none. `reports` are for the keeper.
-    pub async fn run(
-        &self,
-        events: &mut mpsc::UnboundedReceiver<Event>,
-        reports: &watch::Sender<Report>,
-    ) -> Result<u8, StopError> {
+    /// Runs the app once the node has joined, until `orders` stop it or it is fenced. Returns the
+    /// app's exit code, or 0 if the node has run none. Its ports are closed by then.
+    pub async fn run(&self, orders: &mut mpsc::UnboundedReceiver<Event>) -> Result<u8, StopError> {
         let driver = locked(&self.driver).take().expect("a node runs once");
-        let (mut replaced, stop) = (self.replaced.clone(), &self.forwarder.tasks.stop);
+        let tasks = &self.forwarder.tasks;
         let outcome = tokio::select! {
-            outcome = driver.run(events, reports) => outcome.map_err(Into::into),
-            Ok(error) = replaced.wait_for(Option::is_some) => {
-                reports.send_modify(|report| report.is_stopping = true);
-                Err(error.clone().expect("it is set").into())
-            }
-            () = stop.cancelled() => {
+            outcome = driver.run(orders) => outcome.map_err(Into::into),
+            () = self.supervisor.halt.cancelled() => {
                 Err(self.supervisor.failure().expect("only a failure halts it").clone().into())
             }
         };
-        stop.cancel();
+        tasks.stop.cancel();
+        tasks.all.close();
+        tasks.all.wait().await;
         tracing::info!(node = %self.ready.id, "stopped");
         outcome
     }
+}
+
+fn profile(config: &ProxyConfig, ready: &Ready, memory: &Memory) -> Profile {
+    let mut me = Profile {
+        address: ready.peer.as_str().into(),
+        generation: Generation(SystemClock.unix_ms()),
+        id: ready.id.clone(),
+        url: ready.url.as_str().into(),
+        weight: config.node.weight,
+        failover: config.failover,
+        linger: config.linger(),
+        revision: 0,
+        status: Status::Joining,
+        app: if config.is_witness {
+            AppState::Absent
+        } else {
+            AppState::Starting
+        },
+    };
+    // The wall clock may stand still.
+    me.generation.0 += u64::from(
+        memory
+            .predecessor
+            .is_some_and(|it| it.process == me.process()),
+    );
+    me
+}
+
+fn peer_gate(
+    config: &ProxyConfig,
+    me: &Profile,
+    tls: Option<Arc<PeerTls>>,
+    metrics: &Arc<SharedMetrics>,
+) -> Arc<PeerGate> {
+    let description = Description {
+        process: me.process(),
+        key_sources: config.key_sources(),
+        is_stateless: config.is_stateless,
+    };
+    let admission = Admission::new(me.generation, description, Arc::clone(metrics));
+    let seeds = Seeds::new(me.id.clone(), &config.node.seeds);
+    Arc::new(PeerGate::new(
+        seeds,
+        &config.node,
+        MODE,
+        tls,
+        Arc::new(admission),
+    ))
 }
 
 /// The keys, secrets and certificates, each `None` unless it is configured.

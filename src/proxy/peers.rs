@@ -7,7 +7,7 @@
 //!
 //! | Call | Response |
 //! | --- | --- |
-//! | `OFFER /keys/HASH[/REFERRER]`, `OFFER /nodes/ID`, `OFFER /any` | 204, or a refusal |
+//! | `OFFER /keys/HASH[/REFERRER]`, `OFFER /own`, `OFFER /any` | 204, or a refusal |
 //! | `LOCATE /keys/HASH[/REFERRER]`, which no request follows | 204, or a refusal |
 //! | `ASK /`, with a question about holds | 200 with its answer, or nil |
 //! | `SURVEY /`, with an operator's survey | 200 with a report |
@@ -27,9 +27,8 @@ use hyper::body::Incoming;
 use hyper::header::{HeaderName, LOCATION};
 use hyper::{Request, Response, StatusCode};
 use ringpost_base::config::millis;
-use ringpost_base::id::NodeId;
 use ringpost_base::util::lock::locked;
-use ringpost_cluster::ring::view::{Member, PeerId};
+use ringpost_cluster::ring::view::PeerId;
 use ringpost_net::peer::{PeerGate, raw};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -37,10 +36,13 @@ use tokio::sync::Semaphore;
 use tokio::time::sleep;
 
 use crate::error::{Body, full, with_sources};
+use crate::rules::member::ProcessId;
 use crate::rules::reuse::{Origin, Usage};
 use crate::rules::target::{Key, Refusal, Target};
+use crate::rules::view::Member;
 use crate::socket::configure_peer;
 use crate::upstream::{Pool, Upstream};
+use crate::wire::encode;
 
 /// How long an unused connection to a peer is kept. A new one costs two more round trips and a TLS
 /// handshake. The peer closes it after 75 s.
@@ -61,31 +63,31 @@ const REASON: HeaderName = HeaderName::from_static("reason");
 pub enum Call {
     Offer(Offer),
     /// The second field is the referrer, as in an offer.
-    Locate(Key, Option<NodeId>),
+    Locate(Key, Option<ProcessId>),
     Ask,
     Survey,
 }
 
 /// What a node needs to know about a request in order to accept it.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Copy)]
 pub struct Offer {
     pub target: Target,
     /// The node that has just refused the request and named this one, if any.
-    pub referrer: Option<NodeId>,
+    pub referrer: Option<ProcessId>,
     pub usage: Usage,
 }
 
 impl Call {
     fn to_request(&self, body: Bytes) -> Request<Body> {
-        let of_key = |Key(hash): Key, referrer: &Option<NodeId>| match referrer {
-            Some(referrer) => format!("/keys/{hash}/{referrer}"),
+        let of_key = |Key(hash): Key, referrer: &Option<ProcessId>| match referrer {
+            Some(ProcessId(referrer)) => format!("/keys/{hash}/{referrer}"),
             None => format!("/keys/{hash}"),
         };
         let (method, path) = match self {
             Self::Offer(offer) => {
                 let path = match &offer.target {
                     Target::Key(key) => of_key(*key, &offer.referrer),
-                    Target::Node(id) => format!("/nodes/{id}"),
+                    Target::Own => "/own".to_owned(),
                     Target::Any => "/any".to_owned(),
                 };
                 match offer.usage {
@@ -98,18 +100,23 @@ impl Call {
             Self::Survey => ("SURVEY", "/".to_owned()),
         };
         let request = Request::builder().method(method).uri(path).body(full(body));
-        request.expect("a node ID is a valid path segment")
+        request.expect("the path is valid")
     }
 
     /// Returns `None` if the request is not a valid call.
     pub fn parse<B>(request: &Request<B>) -> Option<Self> {
         let mut segments = request.uri().path().split('/').skip(1);
         let (kind, name) = (segments.next()?, segments.next().unwrap_or_default());
-        let referrer = segments.next().map(NodeId::new).transpose().ok()?;
+        let referrer = segments
+            .next()
+            .map(str::parse)
+            .transpose()
+            .ok()?
+            .map(ProcessId);
         let key = || name.parse().ok().map(Key);
         let target = match (request.method().as_str(), kind) {
             ("OFFER", "keys") => Target::Key(key()?),
-            ("OFFER", "nodes") => Target::Node(NodeId::new(name).ok()?),
+            ("OFFER", "own") => Target::Own,
             ("OFFER", "any") => Target::Any,
             ("LOCATE", "keys") => return Some(Self::Locate(key()?, referrer)),
             ("ASK", "") => return Some(Self::Ask),
@@ -155,13 +162,13 @@ pub fn encode_verdict(verdict: Result<(), Refusal>) -> Response<Body> {
     let response = match verdict {
         Ok(()) => status(StatusCode::NO_CONTENT),
         Err(Refusal::Elsewhere(node)) => {
-            status(StatusCode::MISDIRECTED_REQUEST).header(LOCATION, node.as_str())
+            status(StatusCode::MISDIRECTED_REQUEST).header(LOCATION, node.0)
         }
         Err(Refusal::Releasing(remaining)) => {
             status(StatusCode::LOCKED).header(REMAINING_MS, millis(remaining) + 1)
         }
         Err(Refusal::NotNow(reason)) => explain(StatusCode::SERVICE_UNAVAILABLE, reason),
-        Err(Refusal::Full(reason)) => explain(StatusCode::INSUFFICIENT_STORAGE, reason),
+        Err(Refusal::Final(reason)) => explain(StatusCode::INSUFFICIENT_STORAGE, reason),
         Err(Refusal::OutOfRing) => status(StatusCode::GONE),
     };
     response
@@ -174,25 +181,19 @@ fn decode_verdict<B>(response: &Response<B>) -> Result<(), Refusal> {
     let refusal = match response.status() {
         StatusCode::NO_CONTENT => return Ok(()),
         StatusCode::MISDIRECTED_REQUEST => {
-            let node = header(LOCATION).and_then(|id| NodeId::new(id).ok());
-            node.map(Refusal::Elsewhere)
+            let node = header(LOCATION).and_then(|id| id.parse().ok());
+            node.map(ProcessId).map(Refusal::Elsewhere)
         }
         StatusCode::LOCKED => {
             let remaining_ms = header(REMAINING_MS).and_then(|ms| ms.parse::<u32>().ok());
             remaining_ms.map(|ms| Refusal::Releasing(Duration::from_millis(ms.into())))
         }
         StatusCode::SERVICE_UNAVAILABLE => header(REASON).map(|it| Refusal::NotNow(it.into())),
-        StatusCode::INSUFFICIENT_STORAGE => header(REASON).map(|it| Refusal::Full(it.into())),
+        StatusCode::INSUFFICIENT_STORAGE => header(REASON).map(|it| Refusal::Final(it.into())),
         StatusCode::GONE => Some(Refusal::OutOfRing),
         _ => None,
     };
     Err(refusal.unwrap_or_else(|| Refusal::NotNow(format!("it returned {}", response.status()))))
-}
-
-/// Encodes the body of a call or of its response.
-pub fn encode_message(message: &impl Serialize) -> Bytes {
-    let bytes = rmp_serde::to_vec_named(message);
-    bytes.expect("the message is plain data").into()
 }
 
 /// Reads the body of a call or of its response.
@@ -204,7 +205,7 @@ pub async fn read_message<T: DeserializeOwned>(body: Incoming) -> io::Result<T> 
 /// The connections to other nodes.
 pub struct Peers {
     gate: Arc<PeerGate>,
-    peers: Mutex<HashMap<PeerId, Peer>>,
+    peers: Mutex<HashMap<ProcessId, Peer>>,
 }
 
 struct Peer {
@@ -224,12 +225,12 @@ impl Peers {
         let (upstream, response) = self.call(peer, call, Bytes::new()).await.map_err(|error| {
             Refusal::NotNow(format!(
                 "cannot call it at {}: {}",
-                peer.peer,
+                peer.profile.address,
                 with_sources(&error)
             ))
         })?;
         if let Err(refusal) = decode_verdict(&response) {
-            self.keep(peer.into(), upstream);
+            self.keep(peer.process, upstream);
             return Err(refusal);
         }
         Ok(upstream)
@@ -242,9 +243,9 @@ impl Peers {
         call: &Call,
         message: &impl Serialize,
     ) -> io::Result<T> {
-        let (upstream, response) = self.call(peer, call, encode_message(message)).await?;
+        let (upstream, response) = self.call(peer, call, encode(message)).await?;
         let reply = read_message(response.into_body()).await?;
-        self.keep(peer.into(), upstream);
+        self.keep(peer.process, upstream);
         Ok(reply)
     }
 
@@ -254,7 +255,7 @@ impl Peers {
         call: &Call,
         body: Bytes,
     ) -> io::Result<(Upstream, Response<Incoming>)> {
-        let (idle, dials) = self.with(peer.into(), |peer| {
+        let (idle, dials) = self.with(peer.process, |peer| {
             (peer.idle.take(None, drop), Arc::clone(&peer.dials))
         });
         // If the connection has broken since its last use, the peer may still be up.
@@ -264,7 +265,13 @@ impl Peers {
             return Ok((upstream, response));
         }
         let _permit = dials.acquire().await;
-        let socket = configure_peer(Box::pin(raw::connect(&self.gate, peer)).await?)?;
+        let (node, generation) = (peer.profile.id.clone(), peer.profile.generation);
+        let connecting = raw::connect(
+            &self.gate,
+            PeerId { node, generation },
+            &peer.profile.address,
+        );
+        let socket = configure_peer(Box::pin(connecting).await?)?;
         let mut upstream = Upstream::new(socket).await?;
         let response = upstream.send(call.to_request(body)).await;
         let response = response.map_err(|error| io::Error::other(error.into_error()))?;
@@ -272,11 +279,11 @@ impl Peers {
     }
 
     /// Keeps a connection for the next call.
-    pub fn keep(&self, peer: PeerId, upstream: Upstream) {
+    pub fn keep(&self, peer: ProcessId, upstream: Upstream) {
         self.with(peer, |peer| peer.idle.put(upstream));
     }
 
-    fn with<R>(&self, id: PeerId, f: impl FnOnce(&mut Peer) -> R) -> R {
+    fn with<R>(&self, id: ProcessId, f: impl FnOnce(&mut Peer) -> R) -> R {
         f(locked(&self.peers).entry(id).or_insert_with(|| Peer {
             idle: Pool::new(IDLE_TIMEOUT, IDLE_MAX),
             dials: Arc::new(Semaphore::new(DIALS_MAX)),

@@ -4,6 +4,7 @@ use std::io::{self, IoSlice};
 use std::net::SocketAddr;
 use std::path::Path;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -17,6 +18,7 @@ use ringpost_net::runtime::local_ports;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf, Ready};
 use tokio::net::TcpStream;
+use tokio::time::Instant;
 
 /// The kernel's receive buffer for the app's and the peers' sockets, which Linux doubles. It would
 /// otherwise grow to megabytes on every hop behind a stalled client. Those hops are short, so this
@@ -120,8 +122,7 @@ pub fn configure_client(tcp: &TcpStream) -> io::Result<()> {
 /// Sets up a socket between two nodes.
 ///
 /// A reset can get lost in a network partition, and the owner would then keep a dead session at its
-/// app. Frequent probes find that out soon after the network heals. Gossip is no help, because an
-/// entry node that it declares down may only be paused.
+/// app. Frequent probes find that out soon after the network heals.
 pub fn configure_peer(stream: PeerStream) -> io::Result<Socket> {
     let tcp = stream.tcp().ok_or(io::ErrorKind::Unsupported)?;
     keep_alive(tcp, Duration::from_secs(10), Duration::from_secs(1))?;
@@ -216,5 +217,100 @@ impl AsyncWrite for IgnoreWriteErrors {
         Pin::new(&mut *locked(&self.0))
             .poll_shutdown(cx)
             .map(|_| Ok(()))
+    }
+}
+
+/// The end of the node's lease, after which no byte may reach its app.
+pub struct Fence {
+    origin: Instant,
+    /// In nanoseconds since `origin`.
+    end_ns: AtomicU64,
+}
+
+impl Fence {
+    pub fn new(origin: Instant) -> Self {
+        let end_ns = AtomicU64::new(u64::MAX);
+        Self { origin, end_ns }
+    }
+
+    pub fn set(&self, end: Option<Duration>) {
+        let end_ns = end.and_then(|end| end.as_nanos().try_into().ok());
+        self.end_ns.store(end_ns.unwrap_or(u64::MAX), Relaxed);
+    }
+
+    fn is_closed(&self) -> bool {
+        let end_ns = self.end_ns.load(Relaxed);
+        end_ns != u64::MAX && self.origin.elapsed() >= Duration::from_nanos(end_ns)
+    }
+}
+
+/// A socket to the app that checks the [`Fence`] before each write.
+///
+/// A node that wakes from a pause finds its clients' messages queued up. Its app would apply them to
+/// a stale copy, and save that over the work of the key's new instance.
+pub struct Fenced {
+    socket: Socket,
+    fence: Arc<Fence>,
+    /// A renewal can race with a write, which must not leave a gap in the stream.
+    has_failed: bool,
+}
+
+impl Fenced {
+    pub fn wrap(socket: Socket, fence: &Arc<Fence>) -> Socket {
+        Box::new(Self {
+            socket,
+            fence: Arc::clone(fence),
+            has_failed: false,
+        })
+    }
+
+    fn writable(&mut self) -> io::Result<Pin<&mut Socket>> {
+        self.has_failed |= self.fence.is_closed();
+        if self.has_failed {
+            return Err(io::ErrorKind::ConnectionAborted.into());
+        }
+        Ok(Pin::new(&mut self.socket))
+    }
+}
+
+impl Stream for Fenced {
+    fn tcp(&self) -> Option<&TcpStream> {
+        self.socket.tcp()
+    }
+}
+
+impl AsyncRead for Fenced {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Polled<()> {
+        Pin::new(&mut self.socket).poll_read(cx, buf)
+    }
+}
+
+impl AsyncWrite for Fenced {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Polled<usize> {
+        self.writable()?.poll_write(cx, buf)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        parts: &[IoSlice<'_>],
+    ) -> Polled<usize> {
+        self.writable()?.poll_write_vectored(cx, parts)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.socket.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled<()> {
+        Pin::new(&mut self.socket).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled<()> {
+        Pin::new(&mut self.socket).poll_shutdown(cx)
     }
 }

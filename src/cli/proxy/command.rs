@@ -58,7 +58,8 @@ pub const NODE_COMMAND: NodeCommand = NodeCommand {
     name: "proxy",
     required: &[("key", "say where a request has its key, such as query:user")],
     full_help: "ringpost proxy --help",
-    shorten_help: std::convert::identity,
+    // Only the gossip of `serve` has a suspicion timeout.
+    shorten_help: |command| command.mut_arg("suspicion_timeout", |arg| arg.hide(true)),
     defaults_within: ProxyConfig::defaults_within,
 };
 

@@ -4,12 +4,14 @@ pub mod command;
 
 use std::convert::Infallible;
 use std::process::ExitCode;
+use std::sync::Arc;
 
 use ringpost_base::config::ConfigError;
 use ringpost_net::credentials::check_certificates;
 use ringpost_proxy::command::link::{self, Order, Report};
 use ringpost_proxy::command::{check_program, keeper};
 use ringpost_proxy::rules::lifecycle::Event;
+use ringpost_proxy::rules::roster::Memory;
 use ringpost_proxy::{ProxyConfig, ProxyNode};
 use tokio::sync::{mpsc, watch};
 use tracing::{error, warn};
@@ -45,12 +47,19 @@ pub async fn run(args: ProxyArgs, settings: &Settings) -> CommandResult {
     let (node, format) = (&config.node, args.process.log_format);
     if args.process.check {
         check_certificates(node).map_err(rejection)?;
-        process::print_checked(&id, node, settings, node.conflict_warnings())
+        process::print_checked(&id, node, settings, warnings(&config, settings))
     } else if config.runs_app() && !link::has_keeper() {
         run_keeper(&config, signals.listen_for_app(), format).await
     } else {
         run_node(config, signals.listen(), settings, format).await
     }
+}
+
+fn warnings(config: &ProxyConfig, settings: &Settings) -> Vec<String> {
+    const UNUSED: &str = "--suspicion-timeout has no effect on a proxy node; see --failover";
+    let mut warnings = config.node.conflict_warnings();
+    warnings.extend((!settings.is_default("suspicion_timeout")).then(|| UNUSED.to_owned()));
+    warnings
 }
 
 fn cannot_start(error: impl std::fmt::Display) -> Failure {
@@ -75,7 +84,7 @@ async fn run_keeper(
         }
     };
     tokio::select! {
-        code = keeper::keep(peer_port, received) => Ok(code.map_err(cannot_start)?.into()),
+        code = keeper::keep(peer_port, config.failover, received) => Ok(code.map_err(cannot_start)?.into()),
         code = ordering => code,
     }
 }
@@ -88,81 +97,128 @@ async fn run_node(
 ) -> CommandResult {
     // Each client's connection is paired with one to the app or to a peer.
     let sockets = config.node.connections.connections_max.saturating_mul(2);
-    let warnings = config.node.conflict_warnings();
-    let log = process::prepare(&config.node, settings, format, sockets, warnings)?;
-    let (keeper, peer_port) = if config.runs_app() {
-        let (keeper, peer_port) = link::accept().map_err(cannot_start)?;
-        (Some(keeper), peer_port)
+    let log = process::prepare(
+        &config.node,
+        settings,
+        format,
+        sockets,
+        warnings(&config, settings),
+    )?;
+    let controls = Arc::new(Controls::new(settings, log));
+    let (events, received) = mpsc::unbounded_channel();
+    let mut process = Process {
+        events,
+        received,
+        reports: watch::Sender::default(),
+        keeper: None,
+    };
+    let (peer_port, mut memory) = if config.runs_app() {
+        let ((reporter, mut orders), peer_port) = link::accept().map_err(cannot_start)?;
+        let first = orders.receive().await;
+        let (memory, is_stopping) = first.ok_or_else(|| cannot_start("its keeper has died"))?;
+        if is_stopping {
+            let _ = process.events.send(Event::Stop);
+        }
+        process.keeper = Some((reporter, orders));
+        (peer_port, memory)
     } else {
         (
-            None,
             ProxyNode::bind_peer_port(&config).map_err(cannot_start)?,
+            Memory::default(),
         )
     };
-    let is_sidecar = keeper.is_none();
-    let node = ProxyNode::start(config, &peer_port, Controls::new(settings, log));
-    let node = node.map_err(cannot_start)?;
-    process::announce(node.ready());
-
-    let (events, mut received) = mpsc::unbounded_channel();
-    // The receiver outlives every sender.
-    let send = |event| _ = events.send(event);
-    let obey = |order| match order {
-        Order::Stop => {
-            process::notify_stopping();
-            send(Event::Stop);
+    loop {
+        let controls = Arc::clone(&controls);
+        let node = ProxyNode::start(
+            config.clone(),
+            (&peer_port, memory),
+            &process.reports,
+            controls,
+        );
+        let code = process
+            .run(&node.map_err(cannot_start)?, &mut requests)
+            .await?;
+        // A keeper replaces a node that was fenced. Without an app to end, this process can do that.
+        let report = process.reports.borrow().clone();
+        if report.is_stopping || config.runs_app() {
+            return Ok(code);
         }
-        Order::Abort => send(Event::Abort),
-        Order::Reload => node.reload(),
-    };
-    let mut abort_code = None;
-    let signaled = async {
-        loop {
-            obey(match requests.next().await {
-                Request::Abort(code) if is_sidecar => {
-                    abort_code = Some(code);
-                    Order::Abort
-                }
-                // The keeper counts the signals, of which `pkill` sends one to each of us.
-                Request::Stop | Request::Abort(_) => Order::Stop,
-                Request::Reload => Order::Reload,
-            });
-        }
-    };
-    let (mut reporter, orders) = keeper.unzip();
-    let ordered = async {
-        if let Some(mut orders) = orders {
-            while let Some(order) = orders.receive().await {
-                obey(order);
-            }
-            warn!("the keeper has died: ending the app");
-            send(Event::KeeperLost);
-        }
-        std::future::pending::<Infallible>().await
-    };
-    let (reports, mut latest) = watch::channel(Report::default());
-    let reporting = async {
-        while let Some(reporter) = &mut reporter {
-            let report = latest.borrow_and_update().clone();
-            reporter.send(&report).await;
-            let _ = latest.changed().await;
-        }
-        std::future::pending::<Infallible>().await
-    };
-    let outcome = tokio::select! {
-        outcome = node.run(&mut received, &reports) => outcome,
-        never = signaled => never,
-        never = ordered => match never {},
-        never = reporting => match never {},
-        never = process::notify_readiness(|| node.why_not_ready()) => match never {},
-    };
-    if let Some(reporter) = &mut reporter {
-        let report = reports.borrow().clone();
-        reporter.send(&report).await;
+        memory = report.memory;
     }
-    let code = outcome.map_err(|error| {
-        error!(%error, "the node stopped");
-        error.to_string()
-    })?;
-    Ok(ExitCode::from(abort_code.unwrap_or(code)))
+}
+
+/// Connects a node to the signals and the keeper of its process.
+struct Process {
+    events: mpsc::UnboundedSender<Event>,
+    received: mpsc::UnboundedReceiver<Event>,
+    reports: watch::Sender<Report>,
+    keeper: Option<link::End>,
+}
+
+impl Process {
+    async fn run(&mut self, node: &ProxyNode, requests: &mut Requests) -> CommandResult {
+        // The ready line must precede anything that the app prints.
+        process::announce_and_wait(node.ready()).await;
+        // The receiver outlives every sender.
+        let send = |event| _ = self.events.send(event);
+        let obey = |order| match order {
+            Order::Stop => {
+                process::notify_stopping();
+                send(Event::Stop);
+            }
+            Order::Abort => send(Event::Abort),
+            Order::Reload => node.reload(),
+        };
+        let (has_keeper, mut abort_code) = (self.keeper.is_some(), None);
+        let signaled = async {
+            loop {
+                obey(match requests.next().await {
+                    Request::Abort(code) if !has_keeper => {
+                        abort_code = Some(code);
+                        Order::Abort
+                    }
+                    // The keeper counts the signals, of which `pkill` sends one to each of us.
+                    Request::Stop | Request::Abort(_) => Order::Stop,
+                    Request::Reload => Order::Reload,
+                });
+            }
+        };
+        let (mut reporter, orders) = self.keeper.take().unzip();
+        let ordered = async {
+            if let Some(mut orders) = orders {
+                while let Some(order) = orders.receive().await {
+                    obey(order);
+                }
+                warn!("the keeper has died: ending the app");
+                send(Event::KeeperLost);
+            }
+            std::future::pending::<Infallible>().await
+        };
+        let mut latest = self.reports.subscribe();
+        let reporting = async {
+            while let Some(reporter) = &mut reporter {
+                let report = latest.borrow_and_update().clone();
+                reporter.send(&report).await;
+                let _ = latest.changed().await;
+            }
+            std::future::pending::<Infallible>().await
+        };
+        let outcome = tokio::select! {
+            biased;
+            never = reporting => match never {},
+            never = signaled => never,
+            never = ordered => match never {},
+            outcome = node.run(&mut self.received) => outcome,
+            never = process::notify_readiness(|| node.why_not_ready()) => match never {},
+        };
+        if let Some(reporter) = &mut reporter {
+            let report = self.reports.borrow().clone();
+            reporter.send(&report).await;
+        }
+        let code = outcome.map_err(|error| {
+            error!(%error, "the node stopped");
+            error.to_string()
+        })?;
+        Ok(ExitCode::from(abort_code.unwrap_or(code)))
+    }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use clap::{Arg, ArgAction, ArgGroup, Args, Command};
 use ringpost::Config;
-use ringpost::id::{NodeId, RoomName, UserId};
+use ringpost::id::{RoomName, UserId};
 use ringpost_base::config::parse_duration;
 
 use crate::cli::address::{AdminAddress, ClientAddress};
@@ -177,53 +177,6 @@ pub struct ArchiveArgs {
     /// Continue with a database that has lost writes. Removals in the lost period may be undone
     #[arg(long)]
     pub accept_loss: bool,
-}
-
-/// Remove a node from the cluster.
-///
-/// A live member transfers its clients and replicas to the other nodes, and then exits. For an
-/// absent member, the command first reports what would be lost. It prints progress until the
-/// removal is complete.
-///
-/// A removed node that is restarted joins as a new member. After --accept-loss or --force, it
-/// cannot rejoin until its data directory is emptied.
-#[derive(Debug, Args)]
-#[command(
-    args_override_self = true,
-    after_help = "\
-Examples:
-  # Remove one node
-  ringpost remove --node http://127.0.0.1:7201 n3
-
-  # Restore the quorum after n2 and n3 were permanently lost
-  ringpost remove --node http://127.0.0.1:7201 --force n2 n3
-
-Exit codes: 0 on success, 1 if the removal was rejected or did not complete."
-)]
-pub struct RemoveArgs {
-    #[command(flatten)]
-    pub query: AdminQuery,
-
-    /// Abandon an absent member, or a running member's missing data directory, even if it holds the
-    /// only in-sync replicas of some partitions
-    #[arg(long)]
-    pub accept_loss: bool,
-
-    /// Like --accept-loss, but works without a quorum. Make sure that the absent nodes have
-    /// stopped: if they are only unreachable, the cluster never receives the writes that they
-    /// accept
-    #[arg(long)]
-    pub force: bool,
-
-    /// Also remove members whose ID is NAME with a higher trailing number, one at a time. Waits for
-    /// each to stop, but does not stop it. Succeeds if no member matches. Use this after scaling
-    /// down on Kubernetes
-    #[arg(long, conflicts_with = "force")]
-    pub and_higher: bool,
-
-    /// ID of the node to remove. You can list several with --accept-loss or --force
-    #[arg(value_name = "NAME", value_parser = NodeId::new, required = true)]
-    pub members: Vec<NodeId>,
 }
 
 /// Show a user's sessions, inbox and recent errors.

@@ -5,8 +5,8 @@ use ringpost::Config;
 
 use super::args::{
     AccessArgs, ArchiveArgs, BackupArgs, BootstrapArgs, ConfigArgs, DemoArgs, DevArgs, ExportArgs,
-    ImportArgs, RemoveArgs, RestoreArgs, RoomArgs, RoomsArgs, SendArgs, ServeArgs, TailArgs,
-    UserArgs, with_common_help,
+    ImportArgs, RestoreArgs, RoomArgs, RoomsArgs, SendArgs, ServeArgs, TailArgs, UserArgs,
+    with_common_help,
 };
 use super::bench::BenchArgs;
 use crate::cli::node_command::NodeCommand;
@@ -17,7 +17,6 @@ pub enum Command {
     Dev(DevArgs),
     Demo(DemoArgs),
     Bootstrap(BootstrapArgs),
-    Remove(RemoveArgs),
     Archive(ArchiveArgs),
     User(UserArgs),
     Room(RoomArgs),

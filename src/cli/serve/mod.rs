@@ -10,7 +10,7 @@ pub mod command;
 mod demo;
 mod dev;
 mod inspect;
-mod remove;
+pub mod remove;
 mod request;
 mod run;
 mod send;
@@ -22,11 +22,12 @@ use super::settings::Settings;
 
 pub fn dispatch(command: Command, settings: &Settings) -> CommandResult {
     match command {
-        Command::Serve(args) => run_async(run::run(*args, settings, process::announce)),
+        Command::Serve(args) => {
+            run_async(run::run(*args, settings, |it| drop(process::announce(it))))
+        }
         Command::Dev(args) => run_async(dev::run(args)),
         Command::Demo(args) => run_async(demo::run(args)),
         Command::Bootstrap(args) => run_async(bootstrap::run(args)),
-        Command::Remove(args) => run_async(remove::run(args)),
         Command::Archive(args) => run_async(archive::run(args)),
         Command::User(args) => run_async(inspect::user(args)),
         Command::Room(args) => run_async(inspect::room(args)),

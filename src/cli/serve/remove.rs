@@ -13,8 +13,8 @@ use ringpost_protocol::api::removal::{NodeRemoval, RemovalState as State};
 use serde_json::Value;
 use tokio::time::sleep;
 
-use super::args::RemoveArgs;
-use super::request::{Attempt, attempt, get_serve_cluster};
+use super::request::{Attempt, attempt};
+use crate::cli::args::RemoveArgs;
 use crate::cli::outcome::{CommandResult, Failure, rejected};
 use crate::cli::output::print;
 
@@ -33,17 +33,20 @@ struct PendingRemoval<'a> {
     last: NodeRemoval,
 }
 
-/// Removes the members and waits until they are gone.
-pub async fn run(args: RemoveArgs) -> CommandResult {
-    if args.members.len() > 1 && (args.and_higher || !accepts_loss(&args)) {
+/// Removes the members and waits until they are gone. `cluster` is the node's `/v1/cluster`.
+pub async fn run(args: &RemoveArgs, cluster: &Value) -> CommandResult {
+    if args.members.len() > 1 && (args.and_higher || !accepts_loss(args)) {
         return Err(rejected(
             "only --force and --accept-loss accept several members, and not with --and-higher",
         ));
     }
-    let cluster = get_serve_cluster(&args.query).await?;
+    let parse = |name: &String| {
+        NodeId::new(name).map_err(|error| rejected(format!("{name:?} is not a node ID: {error}")))
+    };
+    let members: Vec<_> = args.members.iter().map(parse).collect::<Result<_, _>>()?;
     if args.and_higher {
-        let first = &args.members[0];
-        let found = numbered_from(&args.members[0], &cluster)?;
+        let first = &members[0];
+        let found = numbered_from(first, cluster)?;
         if found.is_empty() && !args.query.json {
             print(&format!(
                 "no member is named {first} or has a higher number"
@@ -52,10 +55,10 @@ pub async fn run(args: RemoveArgs) -> CommandResult {
         // Remove members one at a time. If several absent members share a partition, the last of
         // them is then correctly reported as holding its only replica.
         for member in found {
-            remove(&args, &[member], &cluster).await?;
+            remove(args, &[member], cluster).await?;
         }
     } else {
-        remove(&args, &args.members, &cluster).await?;
+        remove(args, &members, cluster).await?;
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -18,13 +18,11 @@
 //!   mechanism is how nodes join, catch up on missed gossip, and reconnect after a network
 //!   partition.
 //! - **Generations.** Each process has a higher generation than its predecessor, so a restarted
-//!   node replaces its old record immediately, unless the [`Policy`] lets that one finish draining.
+//!   node replaces its old record immediately.
 //! - **Stale verdicts.** A member that was cut off has marked its peers as down, and gossips that
-//!   when it returns, even if they only got as far as suspecting it. A member that is joining may
-//!   pass such verdicts on. Their reports of down nodes are therefore ignored for a while.
-//!   Otherwise, healing a network partition would make healthy nodes evict each other.
-//! - **Reachability.** A node can be required to prove that its peers can call it. Until then, it
-//!   stays off the ring, and its verdicts on others are ignored. See `reachability.rs`.
+//!   when it returns, even if they only got as far as suspecting it. Its reports of down nodes are
+//!   therefore ignored for a while. Otherwise, healing a network partition would make healthy nodes
+//!   evict each other.
 //! - **Local health.** An overloaded node stretches its timeouts, and a slow or flapping node
 //!   announces that it is unstable. See `health.rs`.
 //! - **Slowdown.** If the whole cluster responds slowly, all timers are stretched. See
@@ -38,8 +36,6 @@
 
 mod health;
 mod latency;
-mod reachability;
-pub mod seeds;
 
 #[cfg(test)]
 mod tests;
@@ -70,8 +66,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
 use self::health::{Health, WITNESSES};
 use self::latency::{ProbeId, RoundTrips};
-use self::reachability::Reachability;
-use crate::ring::view::{Member, MemberState, Metadata, PeerId, Standing, View};
+use crate::ring::view::{Member, MemberState, Metadata, View};
 use crate::ring::{Partitions, Seed};
 
 pub use self::health::HealthFeedback;
@@ -112,7 +107,7 @@ const DUPLICATE_QUERY_INTERVAL: Duration = Duration::from_secs(1);
 /// threshold is below the probe timeout, but above the usual delays caused by a busy machine or by
 /// CPU throttling in a container.
 const STALL_THRESHOLD: Duration = Duration::from_millis(100);
-/// How long after a member returns or joins to ignore its reports that other nodes are down. By then
+/// How long after a member returns to ignore its reports that other nodes are down. By then
 /// the network partition has healed, and the member has reached those nodes itself.
 const DISTRUST_RETURNED_FOR: Duration = Duration::from_secs(10);
 /// How long it takes for a suspicion to reach a healthy member, and for its refutation to return.
@@ -173,10 +168,9 @@ impl std::ops::Deref for Identity {
 impl foca::Identity for Identity {
     type Addr = u128;
 
-    /// [`Membership::rejoin`] renews the identity instead, because the new one depends on whether
-    /// peers can reach the node.
+    /// A node that has been declared down rejoins as its next revision.
     fn renew(&self) -> Option<Self> {
-        None
+        Some(self.revised(|_| {}))
     }
 
     fn addr(&self) -> u128 {
@@ -246,20 +240,16 @@ struct RecordFilter {
     /// The wall clock time in milliseconds since the Unix epoch, if known.
     unix_ms: Option<u64>,
     rejected: Option<Rejected>,
-    /// The processes that were recently down, suspect or joining, and when each last was.
+    /// The processes that were recently down or suspect, and when each last was.
     distrusted: BTreeMap<(NodeId, Generation), Duration>,
     /// The members that this node currently suspects, and since when.
     suspects: BTreeMap<NodeId, Duration>,
     /// When the last event happened.
     now: Duration,
-    /// The members that are draining, if [`Policy::waits_for_draining`] is set.
-    draining: BTreeMap<NodeId, Member>,
     /// The probe that the current event has sent, and the one whose response it has received. foca
     /// only exposes these in packets.
     probe_sent: Option<ProbeId>,
     probe_acked: Option<ProbeId>,
-    /// Whether the current event is a packet that another node has addressed to this process.
-    was_reached: bool,
 }
 
 impl RecordFilter {
@@ -274,10 +264,8 @@ impl RecordFilter {
             distrusted: BTreeMap::new(),
             suspects: BTreeMap::new(),
             now: Duration::ZERO,
-            draining: BTreeMap::new(),
             probe_sent: None,
             probe_acked: None,
-            was_reached: false,
         }
     }
 
@@ -304,10 +292,7 @@ impl RecordFilter {
         if *identity == self.identity {
             return true;
         }
-        let draining = self.draining.get(&identity.id);
-        let is_early =
-            draining.is_some_and(|it| it.must_precede(identity.generation, &identity.peer));
-        if !self.validate(identity) || is_early {
+        if !self.validate(identity) {
             return false;
         }
         if identity.id != self.identity.id {
@@ -328,19 +313,12 @@ impl RecordFilter {
         false
     }
 
-    /// Updates the sets of draining, suspect and distrusted members, and evicts those that have been
+    /// Updates the sets of suspect and distrusted members, and evicts those that have been
     /// back for [`DISTRUST_RETURNED_FOR`].
-    fn observe(&mut self, now: Duration, members: &[Member], policy: Policy) {
-        self.draining = members
-            .iter()
-            .filter(|it| policy.waits_for_draining && it.draining)
-            .map(|member| (member.id.clone(), member.clone()))
-            .collect();
+    fn observe(&mut self, now: Duration, members: &[Member]) {
         self.distrusted
             .retain(|_, at| now < *at + DISTRUST_RETURNED_FOR);
-        let unsettled = members
-            .iter()
-            .filter(|it| it.state != MemberState::Alive || it.standing != Standing::FULL);
+        let unsettled = members.iter().filter(|it| it.state != MemberState::Alive);
         self.distrusted
             .extend(unsettled.map(|member| ((member.id.clone(), member.generation), now)));
         self.now = now;
@@ -360,8 +338,7 @@ impl RecordFilter {
         let subject = &record.id().id;
         match record.state() {
             _ if *subject == sender.id => false,
-            State::Alive => false,
-            State::Suspect => !sender.standing.is_reached,
+            State::Alive | State::Suspect => false,
             State::Down if *subject == self.identity.id => false,
             State::Down => {
                 let process = (sender.id.clone(), sender.generation);
@@ -369,7 +346,7 @@ impl RecordFilter {
                 // a partition heals, the sender's suspicion can arrive just ahead of its verdict.
                 let since = self.suspects.get(subject);
                 since.is_none_or(|since| self.now < *since + REFUTATION_TIME)
-                    && (sender.standing != Standing::FULL || self.distrusted.contains_key(&process))
+                    && self.distrusted.contains_key(&process)
             }
         }
     }
@@ -475,14 +452,7 @@ impl<C: foca::Codec<Identity>> foca::Codec<Identity> for FilteringCodec<C> {
         self.sender = header.src.clone();
         let mut record_filter = locked(&self.record_filter);
         let sender = Record::new(header.src.clone(), header.src_incarnation, State::Alive);
-        // A node that met our successor first answers every packet with this, so rejoining would
-        // never end. A real verdict also arrives with the next exchange.
-        let is_superseded = header.message == Message::TurnUndead
-            && record_filter
-                .draining
-                .contains_key(&record_filter.identity.id);
-        if is_superseded
-            || !subject.is_none_or(|subject| record_filter.validate(subject))
+        if !subject.is_none_or(|subject| record_filter.validate(subject))
             || !record_filter.admits(&sender, true)
         {
             // We want to drop this packet, but a codec can only do that by returning an error.
@@ -494,7 +464,6 @@ impl<C: foca::Codec<Identity>> foca::Codec<Identity> for FilteringCodec<C> {
             record_filter.probe_acked = Some((header.src.id.clone(), number));
         }
         if header.dst.is_same_process(&record_filter.identity) {
-            record_filter.was_reached = true;
             // foca drops packets for an earlier revision. Two nodes that change at the same time
             // would then ignore each other's news and probes, and declare each other down.
             if header.message != Message::TurnUndead {
@@ -526,9 +495,6 @@ impl<C: foca::Codec<Identity>> foca::Codec<Identity> for FilteringCodec<C> {
 pub enum Input {
     Packet(Bytes),
     ExchangeResponse(Exchange),
-    /// The given peer has rejected an exchange, because it knows a predecessor of this node. See
-    /// [`Policy::waits_for_draining`].
-    IdInUse(PeerId),
     /// Leave the ring but remain a member.
     Drain {
         /// See [`Member::leaving`].
@@ -538,8 +504,6 @@ pub enum Input {
     },
     /// Replace this node's metadata.
     Advertise(Metadata),
-    /// The node has joined a serving node, or has started a ring.
-    Serve,
     /// Leave the cluster. All later events are ignored.
     Leave,
 }
@@ -582,29 +546,6 @@ pub struct Exchange {
     pub feedback: HealthFeedback,
 }
 
-/// The choices that membership leaves to its caller.
-#[derive(Debug, Clone, Copy)]
-pub struct Policy {
-    /// Whether a slow or flapping node asks to be left off the ring. Defaults to `true`.
-    pub reports_instability: bool,
-    /// Whether a node that has yet to join exits when a newer process with its ID calls it. By
-    /// default, it concludes that the clock has gone backward, and supersedes that process.
-    pub yields_before_joining: bool,
-    /// Whether a member that [is handing off](Member::is_handing_off) keeps its ID. By default, a
-    /// newer process replaces it at once.
-    pub waits_for_draining: bool,
-}
-
-impl Default for Policy {
-    fn default() -> Self {
-        Self {
-            reports_instability: true,
-            yields_before_joining: false,
-            waits_for_draining: false,
-        }
-    }
-}
-
 /// The membership state machine of one node. `C` is the codec for foca's packets.
 ///
 /// The caller passes events to [`Self::handle`], calls [`Self::on_timeout`] at
@@ -613,13 +554,8 @@ pub struct Membership<C: foca::Codec<Identity>> {
     foca: Foca<Identity, FilteringCodec<C>, StdRng, NoCustomBroadcast>,
     record_filter: Arc<Mutex<RecordFilter>>,
     runtime: FocaRuntime,
-    policy: Policy,
     rng: StdRng,
     round_trips: RoundTrips,
-    /// `None` if the node started out as reached, and so never needs proof of it.
-    reachability: Option<Reachability>,
-    /// See [`View::rejoins`].
-    rejoins: u32,
     probe_timeout: Duration,
     /// See [`Self::set_starting`].
     is_starting: bool,
@@ -684,13 +620,9 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         Self {
             digest: digest_of([&identity]),
             viewed_records: Vec::new(),
-            reachability: (!identity.standing.is_reached)
-                .then(|| Reachability::new(config.suspicion_timeout)),
-            rejoins: 0,
             foca: Foca::new(identity, foca_config, rng, codec),
             record_filter,
             runtime: FocaRuntime::default(),
-            policy: Policy::default(),
             rng: StdRng::seed_from_u64(!random),
             round_trips: RoundTrips::default(),
             probe_timeout: config.probe_timeout,
@@ -713,12 +645,6 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         let members = self.view.members.clone();
         self.view = Arc::new(View::new(me, self.view.seed, partitions, members));
         self
-    }
-
-    /// Overrides the default policy. Must be called before the first input.
-    #[must_use]
-    pub fn with_policy(self, policy: Policy) -> Self {
-        Self { policy, ..self }
     }
 
     /// Restricts members to the given networks. An empty list allows any address.
@@ -806,19 +732,9 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
                     self.handle_duplicate();
                     if from.id != self.foca.identity().id {
                         self.accepted = true;
-                        if let Some(reachability) = &mut self.reachability {
-                            reachability.record_response(self.runtime.now);
-                        }
                         self.record_feedback(from.id.clone(), feedback);
                     }
                 }
-            }
-            Input::IdInUse(peer) => {
-                // The peer ignores our probes, but it is alive.
-                self.runtime.take_timers(|timer| {
-                    matches!(timer, Timer::ChangeSuspectToDown { member_id, .. }
-                        if PeerId::from(&**member_id) == peer)
-                });
             }
             Input::Drain {
                 is_leaving,
@@ -833,7 +749,6 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
                     self.announce(|own| own.metadata = metadata);
                 }
             }
-            Input::Serve => self.announce(|own| own.standing.is_serving = true),
             Input::Leave => {
                 let peers = self
                     .foca
@@ -862,29 +777,15 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         while let Some(timer) = self.runtime.due_timer() {
             if matches!(timer, Timer::PeriodicGossip(_)) && self.is_idle() {
                 self.runtime.parked_gossip.push(timer);
-            } else if !self.is_refuted(&timer) && !self.is_unfounded(&timer) {
+            } else if !self.is_refuted(&timer) {
                 // foca documents that it recovers from these errors on its own.
                 let _ = self.foca.handle_timer(timer, &mut self.runtime);
             }
         }
-        self.query_new_suspects();
         if now >= self.exchange_at {
             self.exchange();
         }
         self.after_event();
-    }
-
-    /// Until this node serves, starts an exchange with each member that fails a probe.
-    ///
-    /// The member may be ignoring this node in favor of another process with its ID. If so, it
-    /// either refutes the suspicion in its response, or causes an [`Input::IdInUse`].
-    fn query_new_suspects(&mut self) {
-        for suspect in std::mem::take(&mut self.runtime.new_suspects) {
-            if !self.identity().standing.is_serving {
-                let target = Target::Peer(Arc::clone(&suspect.id().peer));
-                self.send_exchange(target, vec![suspect]);
-            }
-        }
     }
 
     /// Returns true if gossip rounds have nothing to spread, and are not needed to measure stalls.
@@ -898,46 +799,6 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         let mut all = self.foca.iter_membership_state();
         matches!(timer, Timer::ChangeSuspectToDown { member_id, incarnation, .. }
             if !all.any(|record| record.id() == member_id && record.incarnation() == *incarnation))
-    }
-
-    /// Returns true if `timer` would declare a member down, although its responses to probes may
-    /// simply be unable to reach this node. foca sets the timer again after the next failed probe.
-    fn is_unfounded(&self, timer: &Timer<Identity>) -> bool {
-        let has_peers = |reachability: &Reachability| reachability.has_peers(self.runtime.now);
-        matches!(timer, Timer::ChangeSuspectToDown { .. })
-            && !self.identity().standing.is_reached
-            && self.reachability.as_ref().is_some_and(has_peers)
-    }
-
-    /// Rejoins if this node has been declared down, and announces when it has been reached.
-    fn update_standing(&mut self) {
-        let now = self.runtime.now;
-        let standing = self.identity().standing;
-        let was_reached = std::mem::take(&mut self.record_filter().was_reached);
-        let is_proven = self.reachability.as_mut().is_none_or(|reachability| {
-            if was_reached {
-                reachability.record_packet(now);
-            }
-            reachability.is_proven(now, standing.is_serving)
-        });
-        if self.left {
-            return;
-        }
-        if std::mem::take(&mut self.runtime.is_declared_down) {
-            self.rejoin(is_proven);
-        } else if is_proven && !standing.is_reached {
-            self.announce(|own| own.standing.is_reached = true);
-        }
-    }
-
-    /// Supersedes the identity that was declared down with its next revision.
-    ///
-    /// When a network partition heals, each side tells the other that it is down. Nodes that have
-    /// been receiving packets all along stay reached, and so stay on the ring.
-    fn rejoin(&mut self, is_reached: bool) {
-        self.rejoins = self.rejoins.wrapping_add(1);
-        let own = self.identity();
-        self.change_identity(own.revised(|own| own.standing.is_reached = is_reached));
     }
 
     /// Records a peer's feedback. The first negative report triggers an immediate exchange round,
@@ -961,7 +822,7 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         }
         let unstable = self.runtime.health.evaluate(now, &self.view);
         let own = self.foca.identity();
-        let may_report = self.policy.reports_instability && !own.draining && !self.left;
+        let may_report = !own.draining && !self.left;
         if may_report && own.unstable != unstable {
             self.announce(|own| own.unstable = unstable);
         }
@@ -1013,11 +874,10 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         }
     }
 
-    /// Runs after every event. Resolves a duplicate node ID, checks the node's standing and health,
+    /// Runs after every event. Resolves a duplicate node ID, checks the node's health,
     /// and publishes a new view if the members changed.
     fn after_event(&mut self) {
         self.handle_duplicate();
-        self.update_standing();
         self.check_health();
         self.update_slowdown();
         let own = self.foca.identity().clone();
@@ -1038,7 +898,7 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
             self.update_view();
         }
         self.record_filter()
-            .observe(self.runtime.now, &self.view.members, self.policy);
+            .observe(self.runtime.now, &self.view.members);
     }
 
     /// Rebuilds the member list from foca's records, and publishes it if it differs from the view.
@@ -1055,7 +915,6 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         if self.accepted != self.view.accepted || members != self.view.members {
             let mut view = self.view.with_members(members);
             view.accepted = self.accepted;
-            view.rejoins = self.rejoins;
             self.runtime
                 .health
                 .record_view_change(self.runtime.now, &self.view, &view);
@@ -1083,10 +942,7 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         }
         let by = record.id().generation;
         let peer = Arc::clone(&record.id().peer);
-        // A node that is stopping must not take its ID back from its successor.
-        let is_rival = (first_hand || own.draining) && self.policy.yields_before_joining;
-        let is_predecessor =
-            peer == own.peer || record.state() == State::Down || !self.accepted && !is_rival;
+        let is_predecessor = peer == own.peer || record.state() == State::Down || !self.accepted;
         // `by.next()` is `None` for the maximum generation. No clock produces that value, so it
         // comes from another process, which then keeps the ID forever.
         if let Some(next) = by.next()
@@ -1315,13 +1171,9 @@ struct FocaRuntime {
     /// Gossip rounds that came due with nothing to spread. They wait here for the next update, so
     /// that they do not wake an idle node.
     parked_gossip: Vec<Timer<Identity>>,
-    /// The members that have failed a probe during the current timeout.
-    new_suspects: Vec<Record>,
     health: Health,
     /// See [`Membership::slowdown`]. It stretches every timer.
     slowdown: f64,
-    /// Whether foca has stopped, and is waiting for a new identity.
-    is_declared_down: bool,
 }
 
 impl Default for FocaRuntime {
@@ -1331,10 +1183,8 @@ impl Default for FocaRuntime {
             outputs: VecDeque::new(),
             timers: BinaryHeap::new(),
             parked_gossip: Vec::new(),
-            new_suspects: Vec::new(),
             health: Health::default(),
             slowdown: 1.0,
-            is_declared_down: false,
         }
     }
 }
@@ -1432,10 +1282,8 @@ fn is_timeout(timer: &Timer<Identity>) -> bool {
 }
 
 impl Runtime<Identity> for &mut FocaRuntime {
-    fn notify(&mut self, notification: Notification<'_, Identity>) {
-        // `Membership::after_event` detects all other changes by comparing member lists.
-        self.is_declared_down |= matches!(notification, Notification::Defunct);
-    }
+    /// `Membership::after_event` detects changes by comparing member lists.
+    fn notify(&mut self, _: Notification<'_, Identity>) {}
 
     fn send_to(&mut self, to: Identity, data: &[u8]) {
         let packet = Bytes::copy_from_slice(data);
@@ -1444,15 +1292,6 @@ impl Runtime<Identity> for &mut FocaRuntime {
     }
 
     fn submit_after(&mut self, event: Timer<Identity>, after: Duration) {
-        if let Timer::ChangeSuspectToDown {
-            member_id,
-            incarnation,
-            ..
-        } = &event
-        {
-            let suspect = Record::new(member_id.clone(), *incarnation, State::Suspect);
-            self.new_suspects.push(suspect);
-        }
         let multiplier = if is_timeout(&event) {
             self.health.timeout_multiplier(self.now)
         } else {

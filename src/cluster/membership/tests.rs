@@ -72,7 +72,6 @@ pub fn node(id: &str, generation: u64) -> Identity {
         leaving: false,
         restarts: false,
         unstable: None,
-        standing: Standing::FULL,
         state: MemberState::Alive,
     })
 }
@@ -186,17 +185,14 @@ fn an_exchange_marks_a_known_member_as_down() {
 }
 
 #[test]
-fn a_member_that_was_just_suspect_or_joining_cannot_declare_others_down() {
+fn a_member_that_was_just_suspect_cannot_declare_others_down() {
     let suspect = Record::new(node("n2", 1), 0, State::Suspect);
-    let joining = Record::alive(node("n2", 1).revised(|it| it.standing.is_serving = false));
-    for before in [suspect, joining] {
-        let mut n1 = membership("n1", 1);
-        let n2 = before.id().revised(|it| it.standing = Standing::FULL);
-        receive(&mut n1, "n3", vec![before]);
-        receive_from(&mut n1, n2.clone(), Vec::new());
-        receive_from(&mut n1, n2, vec![Record::down(node("n3", 1))]);
-        assert_eq!(state(&n1, "n3"), Some(MemberState::Alive));
-    }
+    let mut n1 = membership("n1", 1);
+    let n2 = suspect.id().revised(|_| {});
+    receive(&mut n1, "n3", vec![suspect]);
+    receive_from(&mut n1, n2.clone(), Vec::new());
+    receive_from(&mut n1, n2, vec![Record::down(node("n3", 1))]);
+    assert_eq!(state(&n1, "n3"), Some(MemberState::Alive));
 }
 
 #[test]
@@ -810,26 +806,4 @@ fn a_new_node_exchanges_eagerly_only_while_the_cluster_is_forming() {
         "the members have changed"
     );
     assert!(next_interval(&mut membership) > eager);
-}
-
-#[test]
-fn a_starting_node_does_not_declare_down_a_member_that_rejects_it() {
-    let state_after_silence = |rejecting: Identity| {
-        let starting = node("a", 1).revised(|it| it.standing.is_serving = false);
-        let config = GossipConfig::default();
-        let mut own = Membership::new(starting, "test", Vec::new(), config, TableCodec, 1);
-        receive(&mut own, "b", Vec::new());
-        while let Some(at) = own.next_deadline().filter(|at| *at < 60 * NOW) {
-            own.on_timeout(at);
-            while let Some(output) = own.poll_output() {
-                if matches!(output, Output::Exchange(..)) {
-                    own.handle(at, Input::IdInUse(PeerId::from(&*rejecting)));
-                }
-            }
-        }
-        state(&own, "b").unwrap()
-    };
-    assert_eq!(state_after_silence(node("b", 1)), MemberState::Suspect);
-    // A successor at the same address proves nothing about its predecessor.
-    assert_eq!(state_after_silence(node("b", 2)), MemberState::Down);
 }

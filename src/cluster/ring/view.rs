@@ -37,33 +37,10 @@ pub struct Member {
     /// whether it actually is.
     pub unstable: Option<Unstable>,
     pub metadata: Metadata,
-    pub standing: Standing,
     pub state: MemberState,
 }
 
-/// How far a member has come in joining. Only one with [full](Self::FULL) standing can be on the
-/// ring. A node that starts with full standing keeps it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Standing {
-    /// Whether the node has joined a serving node or started a ring.
-    pub is_serving: bool,
-    /// Whether a peer has reached the node since it started or was last declared down. A serving
-    /// node that no peer answers needs no such proof.
-    pub is_reached: bool,
-}
-
-impl Standing {
-    pub const NONE: Self = Self {
-        is_serving: false,
-        is_reached: false,
-    };
-    pub const FULL: Self = Self {
-        is_serving: true,
-        is_reached: true,
-    };
-}
-
-/// What the mode that a node runs, `proxy` or `serve`, advertises about it.
+/// What a node's mode advertises about it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Metadata {
     /// Whether the node can do an owner's work. An unfit node is off the ring, unless all are unfit.
@@ -111,18 +88,7 @@ impl Unstable {
 }
 
 impl Member {
-    /// Returns whether it has served, is draining, and is not down yet.
-    pub fn is_handing_off(&self) -> bool {
-        self.standing.is_serving && self.draining && self.state != MemberState::Down
-    }
-
-    /// Returns whether another process with its ID, at the address `peer`, must wait for it to hand
-    /// off. One at the same address need not: this one has exited, and we missed its last packets.
-    pub fn must_precede(&self, generation: Generation, peer: &str) -> bool {
-        self.is_handing_off() && self.generation < generation && *self.peer != *peer
-    }
-
-    /// Returns the first record of a process: alive, with full standing, weight 1 and no zone.
+    /// Returns the first record of a process: alive, with weight 1 and no zone.
     pub fn new(id: NodeId, generation: Generation, peer: &str, url: &str) -> Self {
         Self {
             id,
@@ -137,17 +103,16 @@ impl Member {
             restarts: false,
             unstable: None,
             metadata: Metadata::default(),
-            standing: Standing::FULL,
             state: MemberState::Alive,
         }
     }
 
-    /// Returns true if the node is up, has joined, and is not draining.
+    /// Returns true if the node is up and is not draining.
     fn is_eligible(&self) -> bool {
-        self.state != MemberState::Down && !self.draining && self.standing == Standing::FULL
+        self.state != MemberState::Down && !self.draining
     }
 
-    /// Returns true if the node is up, has joined, is not draining, and is fit.
+    /// Returns true if the node is up, is not draining, and is fit.
     pub fn can_own(&self) -> bool {
         self.is_eligible() && self.metadata.is_fit
     }
@@ -181,9 +146,6 @@ pub struct View {
     /// Whether this node has received a peer's member list. Until then, `members` may be
     /// incomplete.
     pub accepted: bool,
-    /// How often this node has learned that it was declared down. The members and the ring may look
-    /// the same afterward, although the others have acted without it.
-    pub rejoins: u32,
     pub seed: Seed,
     pub partitions: Partitions,
     pub ring: Arc<LazyRing>,
@@ -217,7 +179,7 @@ fn can_exclude_unstable(members: &[Member]) -> bool {
 impl View {
     /// Creates the view of node `me`.
     ///
-    /// The ring consists of the members that have joined, and are neither down nor draining. It
+    /// The ring consists of the members that are neither down nor draining. It
     /// omits [excluded](Self::is_excluded) members. It also omits those that are not fit, unless
     /// that would leave none.
     ///
@@ -251,7 +213,6 @@ impl View {
             normalized_urls: OnceLock::new(),
             members,
             accepted: false,
-            rejoins: 0,
             seed,
             partitions,
             ring: Arc::new(LazyLock::new(Box::new(build))),

@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use hyper::Uri;
 use hyper_util::rt::TokioIo;
 use ringpost_base::id::NodeId;
@@ -21,7 +22,7 @@ use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::sync::oneshot;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tokio_rustls::{TlsConnector, TlsStream};
 use tokio_util::either::Either;
 use tokio_util::sync::WaitForCancellationFutureOwned;
@@ -35,6 +36,8 @@ use crate::runtime::local_ports;
 /// Timeout for opening a connection, including the TLS handshake. Without it, an attempt could
 /// outlive the request that started it.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long one of a name's addresses has to respond, before the next is tried as well.
+const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 /// `TCP_USER_TIMEOUT` for gossip connections: how long sent bytes may remain unacknowledged. The
 /// option is set only on Linux, so other systems take longer to detect a broken path.
 #[cfg(target_os = "linux")]
@@ -212,7 +215,14 @@ enum TransportSource {
 /// Connects to `host:port`, skipping any resolved address outside `--peer-networks`. `limit` is the
 /// TCP handshake timeout.
 pub async fn connect_tcp(gate: &PeerGate, address: &str, limit: Duration) -> io::Result<TcpStream> {
-    let resolved = tokio::net::lookup_host(address).await?;
+    let resolution = gate.seeds.names.resolve(address).await;
+    if let Some(problem) = resolution
+        .problem()
+        .filter(|_| resolution.addresses.is_empty())
+    {
+        return Err(io::Error::new(ErrorKind::NotFound, problem));
+    }
+    let resolved = resolution.addresses.into_iter();
     let (allowed, denied): (Vec<_>, Vec<_>) =
         resolved.partition(|address: &SocketAddr| permits(&gate.networks, address.ip()));
     if allowed.is_empty()
@@ -222,20 +232,40 @@ pub async fn connect_tcp(gate: &PeerGate, address: &str, limit: Duration) -> io:
         gate.reject(denied, reason);
         return Err(io::Error::new(ErrorKind::PermissionDenied, reason));
     }
-    let connecting = async {
-        let mut result = Err(io::Error::from(ErrorKind::NotFound));
-        for address in allowed {
-            result = local_ports::connect(address).await;
-            if result.is_ok() {
-                break;
-            }
-        }
-        result
-    };
-    let stream = timeout(limit, connecting).await??;
+    let stream = timeout(limit, connect_to_any(allowed)).await??;
     // Don't let Nagle's algorithm delay small batches.
     stream.set_nodelay(true)?;
     Ok(stream)
+}
+
+/// Tries each address once the previous one has failed or is slow, and alternates between families
+/// (Happy Eyeballs, RFC 8305). An address that a firewall drops then costs only that delay.
+async fn connect_to_any(addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
+    let first_family = addresses.first().map(SocketAddr::is_ipv4);
+    let (first, second): (Vec<_>, Vec<_>) = addresses
+        .into_iter()
+        .partition(|it| Some(it.is_ipv4()) == first_family);
+    let pairs =
+        (0..first.len().max(second.len())).map(|index| [first.get(index), second.get(index)]);
+    let mut addresses = pairs
+        .flatten()
+        .flatten()
+        .copied()
+        .collect::<Vec<_>>()
+        .into_iter();
+    let mut attempts = FuturesUnordered::new();
+    let mut error = io::Error::from(ErrorKind::NotFound);
+    loop {
+        attempts.extend(addresses.next().map(local_ports::connect));
+        tokio::select! {
+            result = attempts.next() => match result {
+                Some(Ok(stream)) => return Ok(stream),
+                Some(Err(last)) => error = last,
+                None => return Err(error),
+            },
+            () = sleep(ATTEMPT_DELAY), if addresses.len() > 0 => {}
+        }
+    }
 }
 
 impl Connector {

@@ -23,18 +23,15 @@
 //! - The *gate* (`PeerGate`) verifies the identity of the nodes that we talk to.
 
 use std::collections::{HashMap, HashSet};
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use futures_util::FutureExt as _;
 use futures_util::stream::{self, StreamExt as _};
 use ringpost_base::config::NodeConfig;
 use ringpost_base::error::RunError;
-use ringpost_base::id::{Generation, NodeId};
 use ringpost_base::util::lock::locked;
-use ringpost_cluster::membership::seeds::{Failure, SeedReply};
 use ringpost_cluster::membership::{
     Exchange, Identity, Input, Membership, Output, Target, clock_skew_error,
 };
@@ -42,11 +39,12 @@ use ringpost_cluster::ring::view::{Member, MemberState, PeerId, View};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::channel::Channel;
 use super::connection::Connector;
-use super::seed_addresses::{SeedAddress, SeedAddresses};
+use super::failure::CLOCKS_DIFFER;
+use super::seeds::{Found, Seeds};
 use super::{MESSAGE_BYTES_MAX, Mode, PeerGate, endpoint};
 use crate::runtime::clock::{Clock as _, SystemClock};
 use crate::runtime::log_throttle::LogThrottle;
@@ -54,11 +52,8 @@ use crate::wire::GossipCodec;
 use crate::wire::proto::peer_client::PeerClient;
 use crate::wire::proto::{GossipPacket, MemberList};
 
-const RESOLVE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a node waits for its final packets to be sent before it exits.
 pub const FINAL_PACKETS_DELAY: Duration = Duration::from_millis(100);
-/// The status code for an exchange that is rejected because of clock skew.
-pub(super) const CLOCKS_DIFFER: Code = Code::OutOfRange;
 /// Maximum number of packets queued for one peer. Further packets are dropped, which the failure
 /// detector treats as packet loss.
 const PACKETS_MAX: usize = 64;
@@ -69,6 +64,21 @@ const HEALTH_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const IDLE_MAX: Duration = Duration::from_secs(60);
 /// The smallest slowdown that is logged.
 const SLOWDOWN_LOGGED: f64 = 3.0;
+
+/// The node that gossip works for. No method may block.
+pub trait GossipHost: Send + Sync {
+    /// Returns `false` while the node should be silent, so that its peers declare it down.
+    fn is_healthy(&self) -> bool;
+
+    /// Returns `true` until the node has finished starting. See [`Membership::set_starting`].
+    fn is_starting(&self) -> bool;
+
+    /// Returns `true` if the node knows of no other live member.
+    fn is_alone(&self) -> bool;
+
+    /// Reports that every seed leads to this node, so that it has no others to wait for.
+    fn on_only_seed(&self);
+}
 
 /// A message to the [`GossipDriver`].
 pub enum Command {
@@ -115,6 +125,7 @@ impl GossipDriver {
         membership: Membership<GossipCodec>,
         seeds: Vec<String>,
         gate: Arc<PeerGate>,
+        host: Arc<dyn GossipHost>,
     ) -> Self {
         let (commands, queue) = mpsc::channel(1024);
         let (views, pool_views) = watch::channel(membership.view());
@@ -123,9 +134,9 @@ impl GossipDriver {
             membership,
             pool: Arc::new(GossipPool {
                 gate,
+                host,
                 views: pool_views,
                 seeds_in_flight: Mutex::default(),
-                seed_addresses: watch::Sender::new(SeedAddresses::new(&seeds)),
                 seeds,
                 peers: Mutex::default(),
             }),
@@ -137,9 +148,8 @@ impl GossipDriver {
         }
     }
 
-    /// Subscribes to the seeds' resolved addresses and the nodes found at them.
-    pub fn seed_addresses(&self) -> watch::Receiver<SeedAddresses> {
-        self.pool.seed_addresses.subscribe()
+    pub fn seeds(&self) -> Arc<Seeds> {
+        Arc::clone(&self.pool.gate.seeds)
     }
 
     /// Processes commands and timers forever.
@@ -147,7 +157,7 @@ impl GossipDriver {
         let started = Instant::now();
         loop {
             self.execute_outputs();
-            if !self.pool.gate.host.is_healthy() {
+            if !self.pool.host.is_healthy() {
                 self.stay_silent(started).await;
                 continue;
             }
@@ -239,8 +249,7 @@ impl GossipDriver {
     /// Shares the slowdown with the rest of the node, and logs when it becomes large and when it
     /// ends.
     fn publish_slowdown(&mut self) {
-        self.membership
-            .set_starting(self.pool.gate.host.is_starting());
+        self.membership.set_starting(self.pool.host.is_starting());
         let factor = self.membership.slowdown();
         self.pool.gate.slowdown().set(factor);
         let node = &self.pool.gate.me;
@@ -295,79 +304,45 @@ impl GossipDriver {
         let mut request = MemberList::from(exchange);
         request.unix_ms = SystemClock.unix_ms();
         request.caller = Some(self.pool.gate.caller());
-        let is_seed = matches!(target, Target::Seed(_));
         let pool = Arc::clone(&self.pool);
         let commands = self.commands.clone();
         tokio::spawn(async move {
             // Returns the process that responded.
-            let exchange_with = async |address: String| {
-                if is_seed && let Some(node) = pool.member_at_seed(&address) {
-                    return Ok(node);
-                }
-                let response = pool.exchange(&address, request.clone(), is_seed).await;
-                if let Some(peer) = response.as_ref().err().and_then(id_in_use_at) {
-                    let _ = commands.send(Command::Input(Input::IdInUse(peer))).await;
-                }
-                let response = decode(&pool.gate, response?)?;
-                let node = PeerId::from(&**response.from.id());
-                if is_seed && let Some(peer) = locked(&pool.peers).get_mut(&address) {
-                    peer.seed = Some(node.clone());
-                }
+            let exchange_with = async |address: &str, is_seed: bool| {
+                let response = pool.exchange(address, request.clone(), is_seed).await?;
+                let response = decode(&pool.gate, response)?;
+                let from = response.from.id().clone();
                 let command = Command::Input(Input::ExchangeResponse(response));
                 // Fails only if the node has stopped.
                 let _ = commands.send(command).await;
-                Ok(node)
+                Ok::<_, Status>(from)
             };
             match target {
                 Target::Peer(address) => {
-                    if let Err(error) = exchange_with(address.to_string()).await {
+                    if let Err(error) = exchange_with(&address, false).await {
                         let error = super::format_status(&error);
                         tracing::debug!(%address, error, "cannot exchange member lists with a peer");
                     }
                 }
                 Target::Seed(index) => {
-                    let seed = &pool.seeds[index];
-                    // Resolve the seed, and collect a node ID or an error from each address.
-                    let (is_one_host, results) = match resolve(seed).await {
-                        Err(error) => {
-                            let reply = match error {
-                                ResolveError::Failed(_) => SeedReply::Silent,
-                                ResolveError::Timeout => SeedReply::Unknown,
-                            };
-                            let replies = vec![(seed.clone(), reply)];
-                            pool.gate.host.on_seed_replies(seed, replies);
-                            (false, vec![Err(Status::unavailable(error.to_string()))])
-                        }
-                        Ok(addresses) => {
-                            let is_one_host = is_one_host(&addresses);
-                            // Query the addresses concurrently, so that an unresponsive one does
-                            // not delay the rest.
-                            let query = |address: SocketAddr| {
-                                exchange_with(address.to_string())
-                                    .map(move |result| (address, result))
-                            };
-                            let results = stream::iter(addresses).map(query).buffer_unordered(32);
-                            let (addresses, results): (Vec<_>, Vec<_>) = results.unzip().await;
-                            pool.publish_addresses(seed, &addresses, &results);
-                            pool.report_replies(seed, &addresses, &results);
-                            (is_one_host, results)
-                        }
-                    };
-                    pool.handle_seed_results(seed, is_one_host, &results);
+                    let seeds = &pool.gate.seeds;
+                    let mut addresses = seeds.resolve(&pool.seeds[index]).await;
+                    addresses.retain(|address| !pool.has_member_at(*address));
+                    // An unresponsive address must not delay the rest.
+                    let calls = stream::iter(addresses).for_each_concurrent(32, async |address| {
+                        let result = exchange_with(&address.to_string(), true).await;
+                        pool.record_seed(address, result);
+                    });
+                    calls.await;
+                    if seeds.are_all_this_node() {
+                        pool.host.on_only_seed();
+                    }
+                    seeds.warn(pool.host.is_alone());
                     locked(&pool.seeds_in_flight).remove(&index);
                 }
             }
         });
     }
-}
-
-/// Returns the node that has rejected an exchange because an ID is in use, if that is the error. It
-/// is this node itself if the gate has rejected the response.
-fn id_in_use_at(error: &Status) -> Option<PeerId> {
-    let sender = super::metadata::caller(error.metadata())?;
-    let node = NodeId::new(&sender.node).ok()?;
-    let generation = Generation(sender.generation);
-    (error.code() == Code::AlreadyExists).then_some(PeerId { node, generation })
 }
 
 /// Decodes a peer's member list, skipping and counting any invalid members.
@@ -397,9 +372,6 @@ fn log_changes(before: &View, now: &View) {
                 info!(%node, peer, "{id} has stopped and is expected to return");
             }
             (Some(_), true) if member.draining => info!(%node, peer, "{id} has left the cluster"),
-            (Some(_), true) if !member.standing.is_reached => {
-                warn!(%node, peer, "{id} cannot be reached at its peer address");
-            }
             (Some(_), true) => warn!(%node, peer, "{id} is down"),
             (Some(_), false) if is_new => info!(%node, peer, "{id} has restarted"),
             (None, false) => info!(%node, peer, "{id} has joined the cluster"),
@@ -408,43 +380,14 @@ fn log_changes(before: &View, now: &View) {
     }
 }
 
-/// Returns true if all of a seed's addresses refer to the same host. The IPv4 and IPv6 loopback
-/// addresses count as the same host.
-fn is_one_host(addresses: &[SocketAddr]) -> bool {
-    let host = |address: &SocketAddr| match address.ip().to_canonical() {
-        ip if ip == Ipv6Addr::LOCALHOST => Ipv4Addr::LOCALHOST.into(),
-        ip => ip,
-    };
-    addresses
-        .windows(2)
-        .all(|pair| host(&pair[0]) == host(&pair[1]))
-}
-
-/// A failure to resolve a seed. The next round of exchanges retries.
-#[derive(Debug, thiserror::Error)]
-enum ResolveError {
-    #[error("its name cannot be resolved: {0}")]
-    Failed(std::io::Error),
-    #[error("its name cannot be resolved within {RESOLVE_TIMEOUT:?}")]
-    Timeout,
-}
-
-async fn resolve(seed: &str) -> Result<Vec<SocketAddr>, ResolveError> {
-    match tokio::time::timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host(seed)).await {
-        Ok(Ok(addresses)) => Ok(addresses.collect()),
-        Ok(Err(error)) => Err(ResolveError::Failed(error)),
-        Err(_) => Err(ResolveError::Timeout),
-    }
-}
-
 /// The pool of gossip connections, one per peer address.
 struct GossipPool {
     gate: Arc<PeerGate>,
+    host: Arc<dyn GossipHost>,
     /// The configured seeds, as `host:port`.
     seeds: Vec<String>,
     /// The indexes of the seeds that are being contacted.
     seeds_in_flight: Mutex<HashSet<usize>>,
-    seed_addresses: watch::Sender<SeedAddresses>,
     views: watch::Receiver<Arc<View>>,
     /// Keyed by `host:port`.
     peers: Mutex<HashMap<String, Peer>>,
@@ -458,100 +401,33 @@ struct Peer {
     /// The outgoing packet queue. It is closed whenever no `Gossip` stream is open to drain it.
     packets: mpsc::Sender<GossipPacket>,
     last_used: Instant,
-    /// The process that last responded here, if this is a seed's address.
-    seed: Option<PeerId>,
 }
 
 impl GossipPool {
-    /// Returns the node at a seed's address, if it is a live member and so need not
-    /// be contacted as a seed.
+    /// Returns whether a live member is at a seed's address, which then need not be called as a seed.
     ///
     /// Otherwise every node would call every seed forever. That is every other node if the seed is
     /// a DNS name for the whole cluster.
-    fn member_at_seed(&self, address: &str) -> Option<PeerId> {
-        let seed = locked(&self.peers).get(address)?.seed.clone()?;
+    fn has_member_at(&self, address: SocketAddr) -> bool {
         let view = Arc::clone(&self.views.borrow());
-        let member = view.member(&seed.node)?;
-        (member.generation == seed.generation && member.state == MemberState::Alive).then_some(seed)
+        self.gate.seeds.node_at(address).is_some_and(|seed| {
+            view.member(&seed.node).is_some_and(|member| {
+                member.generation == seed.generation && member.state == MemberState::Alive
+            })
+        })
     }
 
-    /// Publishes which node responded at each of a seed's addresses.
-    fn publish_addresses(
-        &self,
-        seed: &str,
-        addresses: &[SocketAddr],
-        results: &[Result<PeerId, Status>],
-    ) {
-        let found = addresses
-            .iter()
-            .zip(results)
-            .map(|(address, result)| SeedAddress {
-                address: *address,
-                node: result.as_ref().ok().map(|it| it.node.clone()),
-            });
-        self.seed_addresses
-            .send_if_modified(|known| known.update(seed, found.collect()));
-    }
-
-    /// Tells the host what each of a seed's addresses replied.
-    fn report_replies(
-        &self,
-        seed: &str,
-        addresses: &[SocketAddr],
-        results: &[Result<PeerId, Status>],
-    ) {
-        // A host may listen on only one of its addresses.
-        let has_one_node = is_one_host(addresses) && results.iter().any(Result::is_ok);
-        let reply = |(address, result): (&SocketAddr, &Result<PeerId, Status>)| {
-            let reply = match result {
-                Ok(node) => SeedReply::Node(node.clone()),
-                Err(_) if has_one_node => return None,
-                Err(status) if status.code() == Code::AlreadyExists => SeedReply::IdInUse,
-                Err(status) if super::is_refusal(status) => {
-                    SeedReply::Rejected(super::failure_reason(status, self.gate.tls.is_none()))
-                }
-                Err(_) => SeedReply::Silent,
-            };
-            Some((address.to_string(), reply))
+    fn record_seed(&self, address: SocketAddr, result: Result<Identity, Status>) {
+        let seeds = &self.gate.seeds;
+        let found = |from: Identity| Found {
+            peer: PeerId::from(&*from),
+            is_alias: seeds.is_alias(address, &from.peer),
         };
-        let replies = addresses.iter().zip(results).filter_map(reply).collect();
-        self.gate.host.on_seed_replies(seed, replies);
-    }
-
-    /// Handles the outcome of contacting a seed. `results` holds the responding node or an error
-    /// for each of the seed's addresses.
-    fn handle_seed_results(
-        &self,
-        seed: &str,
-        is_one_host: bool,
-        results: &[Result<PeerId, Status>],
-    ) {
-        let (host, me) = (&self.gate.host, &self.gate.me);
-        let mut nodes = results.iter().flatten().map(|it| &it.node);
-        let is_self = is_one_host && nodes.clone().any(|node| node == me);
-        // The seed works if it is this node, or if another node responded at any of its addresses.
-        // Reaching only ourselves through a name that covers several hosts does not count.
-        let has_responded = is_self || nodes.any(|node| node != me);
-        let failures = || results.iter().filter_map(|result| result.as_ref().err());
-        // Prefer to report a rejection, which is more useful to the operator than a connection
-        // failure.
-        let failure = failures()
-            .min_by_key(|status| (!super::is_rejection(status), !super::is_refusal(status)));
-        let failure = failure.filter(|_| !has_responded).map(|status| Failure {
-            reason: super::failure_reason(status, self.gate.tls.is_none()),
-            clock_mismatches: failures()
-                .filter(|status| status.code() == CLOCKS_DIFFER)
-                .count(),
-        });
-        let is_alone = host.is_alone();
-        // Readiness checks also take this lock, so release it before logging.
-        let due = host
-            .failed_seeds()
-            .record(Instant::now(), seed, failure, is_alone)
-            .cloned();
-        if let Some(Failure { reason, .. }) = due {
-            tracing::warn!(node = %me, seed, reason, "cannot reach a seed");
+        let reply = result.map(found).map_err(|it| self.gate.failure(&it));
+        if reply.as_ref().is_ok_and(|found| found.is_alias) {
+            locked(&self.peers).remove(&address.to_string());
         }
+        seeds.record(address, &reply);
     }
 
     /// Sends a packet on a best-effort basis.
@@ -634,7 +510,6 @@ impl GossipPool {
             // Start with a closed queue, so that the first packet opens the stream.
             packets: mpsc::channel(1).0,
             last_used: now,
-            seed: None,
         };
         Ok(f(peers.entry(address.to_owned()).or_insert(new)))
     }
@@ -649,20 +524,4 @@ fn open_packet_stream(mut client: PeerClient<Channel>) -> mpsc::Sender<GossipPac
         }
     });
     packets
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn treats_only_ipv4_and_ipv6_loopback_as_the_same_host() {
-        let is_one = |addresses: &[&str]| {
-            let addresses = addresses.iter().map(|address| address.parse().unwrap());
-            is_one_host(&addresses.collect::<Vec<_>>())
-        };
-        assert!(is_one(&["[::1]:7101", "127.0.0.1:7101"]));
-        assert!(!is_one(&["10.0.0.1:7101", "10.0.0.2:7101"]));
-        assert!(!is_one(&["127.0.0.1:7101", "127.0.0.2:7101"]));
-    }
 }

@@ -17,6 +17,7 @@ use super::raw;
 use super::server::Server;
 use super::slots::{Slot, Slots};
 use crate::listen::accept::accept_all;
+use crate::wire::proto::Caller;
 
 /// Time allowed from accepting a connection to receiving its complete HTTP/2 preface.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -52,7 +53,7 @@ struct Listener {
 /// A connection that has completed its handshake.
 enum Accepted {
     Grpc(PeerStream),
-    Raw(PeerStream),
+    Raw(PeerStream, Caller),
 }
 
 impl Listener {
@@ -66,7 +67,9 @@ impl Listener {
         };
         match handshake {
             Ok(Some(Accepted::Grpc(stream))) => self.server.serve(stream, slot).await,
-            Ok(Some(Accepted::Raw(stream))) => Arc::clone(&self.server.services).serve_raw(stream),
+            Ok(Some(Accepted::Raw(stream, caller))) => {
+                Arc::clone(&self.server.services).serve_raw(stream, &caller);
+            }
             // `handshake` has already logged any reason worth reporting.
             Ok(None) => {}
             Err(_) => {
@@ -101,8 +104,8 @@ impl Listener {
         let mut preface = [0; PREFACE.len()];
         stream.read_exact(&mut preface).await.ok()?;
         if preface == *raw::PREFACE {
-            let is_admitted = raw::admit(gate, &mut stream).await.ok()?;
-            return is_admitted.then_some(Accepted::Raw(stream));
+            let caller = raw::admit(gate, &mut stream).await.ok()??;
+            return Some(Accepted::Raw(stream, caller));
         } else if preface != *PREFACE {
             let reason = if preface[0] == TLS_RECORD {
                 "it speaks TLS: it has a cluster secret or certificates, but this node has neither \

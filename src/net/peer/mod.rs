@@ -2,26 +2,28 @@
 //!
 //! All of a peer's connections arrive at the same port. The `listener` accepts them, the `server`
 //! dispatches their RPCs, and the [`PeerGate`] verifies every caller. `gossip` detects which nodes
-//! are up, on connections of its own. A node adds its other RPCs through [`Services`], and dials
+//! are up, on connections of its own, unless a mode does that itself. The [`Seeds`] lead to them.
+//! A node adds its other RPCs through [`Services`], and dials
 //! them with a [`connection::Connector`]. Traffic that does not suit gRPC uses a [`raw`] connection.
 
 pub mod channel;
 pub mod connection;
+mod failure;
 mod gossip;
 pub mod keepalive;
 mod listener;
 pub mod metadata;
+mod names;
 pub mod raw;
-mod seed_addresses;
+mod seeds;
 mod server;
 mod slots;
 mod slowdown;
 pub mod subtasks;
 
-use std::error::Error as _;
 use std::fmt::Display;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -30,25 +32,23 @@ use ringpost_base::config::NodeConfig;
 use ringpost_base::id::{Generation, NodeId, Quoted};
 use ringpost_base::metrics::shared::SharedMetrics;
 use ringpost_base::util::lock::locked;
-use ringpost_cluster::membership::seeds::{FailedSeeds, SeedReply};
 use ringpost_cluster::ring::Partitions;
 use ringpost_cluster::ring::view::PeerId;
 use tonic::Status;
 use tonic::transport::Endpoint;
 
 use self::connection::PeerInfo;
-pub use self::gossip::{Command, FINAL_PACKETS_DELAY, GossipDriver, membership};
+pub use self::failure::{Failure, FailureKind, REASON_CHARS_MAX, is_rejection};
+pub use self::gossip::{Command, FINAL_PACKETS_DELAY, GossipDriver, GossipHost, membership};
 pub use self::listener::serve;
-pub use self::seed_addresses::SeedAddresses;
-pub use self::server::{Connection, Purpose, RpcFuture, Server, Services};
+pub use self::seeds::{FailedSeed, Found, SeedAddresses, SeedChanges, Seeds};
+pub use self::server::{Connection, GossipPort, Purpose, RpcFuture, Server, Services};
 pub use self::slowdown::Slowdown;
 use crate::credentials::PeerTls;
 use crate::runtime::log_throttle::LogThrottle;
 use crate::wire::PROTOCOL_VERSION;
 use crate::wire::proto::Caller;
 
-/// Peer-supplied text is truncated to this many characters before it is logged.
-pub const REASON_CHARS_MAX: usize = 300;
 /// Maximum gRPC message size, far above that of any typical message, so that a mode can send a
 /// partition's state in one.
 pub const MESSAGE_BYTES_MAX: usize = 256 * 1024 * 1024;
@@ -76,7 +76,7 @@ pub struct Mode {
     pub partitions: Partitions,
 }
 
-/// The node that gossip and the [`PeerGate`] work for. No method may block.
+/// The node that the [`PeerGate`] works for. No method may block.
 pub trait Host: Send + Sync {
     /// Returns the node's current generation, which gossip raises if the clock has gone backward.
     fn generation(&self) -> Generation;
@@ -85,23 +85,6 @@ pub trait Host: Send + Sync {
 
     /// Returns where gossip publishes the cluster's slowdown.
     fn slowdown(&self) -> &Slowdown;
-
-    /// Locks the list of unreachable seeds, which gossip maintains.
-    fn failed_seeds(&self) -> MutexGuard<'_, FailedSeeds>;
-
-    /// Returns `false` while the node should be silent, so that its peers declare it down.
-    fn is_healthy(&self) -> bool;
-
-    /// Returns `true` until the node has finished starting. See
-    /// [`Membership::set_starting`](ringpost_cluster::membership::Membership::set_starting).
-    fn is_starting(&self) -> bool;
-
-    /// Returns `true` if the node knows of no other live member.
-    fn is_alone(&self) -> bool;
-
-    /// Reports a round of calls to a seed, with the reply from each of its addresses. If its name
-    /// could not be resolved, the name stands in for them.
-    fn on_seed_replies(&self, seed: &str, replies: Vec<(String, SeedReply)>);
 
     /// Returns whatever [`Self::admit`] needs on other nodes, where it is the `data` of a
     /// [`Candidate`]. It is sent with every gossip packet.
@@ -130,6 +113,7 @@ pub struct PeerGate {
     tls: Option<Arc<PeerTls>>,
     networks: Vec<IpNet>,
     host: Arc<dyn Host>,
+    pub seeds: Arc<Seeds>,
     /// Each kind of warning is throttled separately.
     rejection_log: Mutex<LogThrottle>,
     tls_failure_log: Mutex<LogThrottle>,
@@ -139,14 +123,15 @@ pub struct PeerGate {
 impl PeerGate {
     /// Creates the gate. If `tls` is `None`, peers are not authenticated.
     pub fn new(
-        me: NodeId,
+        seeds: Arc<Seeds>,
         config: &NodeConfig,
         mode: Mode,
         tls: Option<Arc<PeerTls>>,
         host: Arc<dyn Host>,
     ) -> Self {
         Self {
-            me,
+            me: seeds.me.clone(),
+            seeds,
             cluster: config.cluster.clone(),
             mode,
             tls,
@@ -256,6 +241,11 @@ impl PeerGate {
         Ok(id)
     }
 
+    /// Explains a failed call.
+    pub fn failure(&self, status: &Status) -> Failure {
+        Failure::new(status, self.tls.is_none())
+    }
+
     /// Counts a peer that was rejected or deliberately not dialed, and logs a throttled warning.
     pub fn reject(&self, peer: impl Display, reason: impl Display) {
         self.metrics().peers_rejected.inc();
@@ -298,75 +288,8 @@ pub fn endpoint(address: &str) -> Result<Endpoint, Status> {
         .keep_alive_while_idle(true))
 }
 
-/// Returns true if the peer was reached but rejected this node as a member.
-pub fn is_rejection(status: &Status) -> bool {
-    use tonic::Code::{AlreadyExists, FailedPrecondition, PermissionDenied};
-    [
-        AlreadyExists,
-        FailedPrecondition,
-        PermissionDenied,
-        gossip::CLOCKS_DIFFER,
-    ]
-    .contains(&status.code())
-}
-
-/// Returns true if the request failed although its address is reachable, for example because the
-/// two nodes have different secrets.
-fn is_refusal(status: &Status) -> bool {
-    let mut causes = std::iter::successors(status.source(), |&cause| cause.source());
-    // The operating system reports an unreachable address, and our own errors a failed handshake.
-    let is_ours = |error: &io::Error| error.get_ref().is_some();
-    is_connected(status) || causes.any(|cause| cause.downcast_ref().is_some_and(is_ours))
-}
-
-/// Returns true if the request failed after its connection had been established.
-fn is_connected(status: &Status) -> bool {
-    use tonic::Code::{DeadlineExceeded, Unavailable};
-    !matches!(status.code(), Unavailable | DeadlineExceeded)
-}
-
-/// Explains a failed request to the operator. `is_plaintext` is true if TLS between nodes is
-/// disabled on this node.
-///
-/// Text from the peer is truncated here and escaped by the logger.
-fn failure_reason(status: &Status, is_plaintext: bool) -> String {
-    let message: String = status.message().chars().take(REASON_CHARS_MAX).collect();
-    if is_rejection(status) {
-        format!("it rejected this node: {message}")
-    } else if is_connected(status) && is_plaintext {
-        "it is not a plaintext peer port: either the address is not a --peer-listen address, or \
-         that node has a cluster secret (--cluster-secret-file) or certificates and this one has \
-         none"
-            .to_owned()
-    } else {
-        message
-    }
-}
-
 /// Formats a status for logging, with its message truncated to [`REASON_CHARS_MAX`].
 pub fn format_status(status: &Status) -> String {
     let message = Quoted::up_to(REASON_CHARS_MAX, status.message());
     format!("{:?}: {message}", status.code())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn suggests_settings_when_the_response_is_not_from_a_node() {
-        let rejected = Status::unavailable("refused");
-        assert_eq!(failure_reason(&rejected, true), "refused");
-        for status in [
-            Status::unknown("h2 protocol error: http2 error"),
-            Status::unknown("transport error"),
-            Status::unimplemented("status 404"),
-        ] {
-            let reason = failure_reason(&status, true);
-            assert!(reason.contains("--peer-listen"), "{reason}");
-            assert!(reason.contains("--cluster-secret-file"), "{reason}");
-            let with_tls = failure_reason(&status, false);
-            assert!(!with_tls.contains("--peer-listen"), "{with_tls}");
-        }
-    }
 }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use prost::Message as _;
 use ringpost_base::id::Generation;
-use ringpost_cluster::ring::view::Member;
+use ringpost_cluster::ring::view::PeerId;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::PeerGate;
@@ -23,9 +23,9 @@ pub(super) const PREFACE: &[u8; 24] = b"RINGPOST RAW CONNECTION\n";
 
 /// Opens a raw connection to `peer`. If the peer rejects this node, or another process now has its
 /// address, the first read fails.
-pub async fn connect(gate: &Arc<PeerGate>, peer: &Member) -> io::Result<PeerStream> {
-    let connector = Connector::new(gate, Some(peer.id.clone()));
-    let mut stream = connector.connect(&peer.peer).await?;
+pub async fn connect(gate: &Arc<PeerGate>, peer: PeerId, address: &str) -> io::Result<PeerStream> {
+    let connector = Connector::new(gate, Some(peer.node));
+    let mut stream = connector.connect(address).await?;
     let caller = gate.caller().encode_to_vec();
     let length = u16::try_from(caller.len()).map_err(io::Error::other)?;
     let generation = peer.generation.0.to_be_bytes();
@@ -40,12 +40,12 @@ pub async fn connect(gate: &Arc<PeerGate>, peer: &Member) -> io::Result<PeerStre
     Ok(stream)
 }
 
-/// Reads the rest of the greeting, and returns whether the connection may be served.
-pub(super) async fn admit(gate: &PeerGate, stream: &mut PeerStream) -> io::Result<bool> {
+/// Reads the rest of the greeting, and returns the caller if the connection may be served.
+pub(super) async fn admit(gate: &PeerGate, stream: &mut PeerStream) -> io::Result<Option<Caller>> {
     let generation = Generation(stream.read_u64().await?);
     let mut caller = vec![0; stream.read_u16().await?.into()];
     stream.read_exact(&mut caller).await?;
     let caller = Caller::decode(caller.as_slice()).ok();
     let is_admitted = gate.check(&stream.info, caller.as_ref(), None).is_ok();
-    Ok(is_admitted && generation == gate.host.generation())
+    Ok(caller.filter(|_| is_admitted && generation == gate.host.generation()))
 }

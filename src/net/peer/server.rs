@@ -21,6 +21,7 @@ use ringpost_cluster::ring::view::PeerId;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot, watch};
 use tonic::body::Body;
+use tonic::metadata::MetadataMap;
 use tonic::server::NamedService as _;
 use tonic::{Request, Response, Status, Streaming};
 use tower_service::Service as _;
@@ -45,12 +46,18 @@ const RESETS_MAX: usize = 32;
 /// Serves authenticated peer connections.
 pub struct Server {
     pub gate: Arc<PeerGate>,
-    /// The gossip driver's command queue.
-    pub commands: mpsc::Sender<Command>,
-    /// The runtime for gossip.
-    pub gossip: Handle,
+    /// `None` if the mode does not gossip.
+    pub gossip: Option<GossipPort>,
     pub services: Arc<dyn Services>,
     pub tasks: Tasks,
+}
+
+/// Where gossip is served.
+#[derive(Clone)]
+pub struct GossipPort {
+    /// The gossip driver's command queue.
+    pub commands: mpsc::Sender<Command>,
+    pub runtime: Handle,
 }
 
 /// What a node serves on its peer port, other than gossip.
@@ -65,7 +72,7 @@ pub trait Services: Send + Sync {
     ) -> RpcFuture;
 
     /// Takes over a [`raw`](super::raw) connection from an admitted peer, or closes it.
-    fn serve_raw(self: Arc<Self>, _: PeerStream) {}
+    fn serve_raw(self: Arc<Self>, _: PeerStream, _: &Caller) {}
 }
 
 /// The response to an RPC, as returned by tonic's generated servers.
@@ -93,7 +100,6 @@ impl Server {
         let activity = stream.activity.clone();
         let connection = Connection {
             gate: Arc::clone(&self.gate),
-            commands: self.commands.clone(),
             gossip: self.gossip.clone(),
             services: Arc::clone(&self.services),
             info: stream.info.clone(),
@@ -126,8 +132,7 @@ impl Server {
 /// An incoming connection, which implements the gossip service.
 pub struct Connection {
     gate: Arc<PeerGate>,
-    commands: mpsc::Sender<Command>,
-    gossip: Handle,
+    gossip: Option<GossipPort>,
     services: Arc<dyn Services>,
     info: PeerInfo,
     slot: Slot,
@@ -212,12 +217,29 @@ impl Connection {
         }
     }
 
-    fn dedicate_to_gossip(&self) -> Result<bool, Status> {
+    /// Returns the gossip driver's command queue. Without one, rejects the caller for its mode.
+    fn dedicate_to_gossip(
+        &self,
+        caller: Option<&Caller>,
+    ) -> Result<&mpsc::Sender<Command>, Status> {
+        let Some(gossip) = &self.gossip else {
+            self.check(caller, None)?;
+            return Err(Status::failed_precondition("this node does not gossip"));
+        };
         self.dedicate(Purpose {
             service: PeerServer::<Self>::NAME,
-            runtime: self.gossip.clone(),
+            runtime: gossip.runtime.clone(),
             is_link: false,
-        })
+        })?;
+        Ok(&gossip.commands)
+    }
+
+    /// Responds to an RPC for a service that this mode lacks, which tells the caller why.
+    pub fn reject_service(&self, call: &hyper::Request<Incoming>) -> RpcFuture {
+        let caller = metadata::caller(&MetadataMap::from_headers(call.headers().clone()));
+        let status = self.gate.check(&self.info, caller.as_ref(), None).err();
+        let status = status.unwrap_or_else(|| Status::unimplemented("no such service"));
+        Box::pin(async { Ok(status.into_http()) })
     }
 }
 
@@ -226,7 +248,7 @@ type RpcResult<T> = Result<Response<T>, Status>;
 #[tonic::async_trait]
 impl Peer for Connection {
     async fn gossip(&self, request: Request<Streaming<GossipPacket>>) -> RpcResult<GossipEnd> {
-        self.dedicate_to_gossip()?;
+        let commands = self.dedicate_to_gossip(None)?;
         let mut packets = request.into_inner();
         while let Some(packet) = packets.message().await? {
             let author = packet.sender();
@@ -238,7 +260,7 @@ impl Peer for Connection {
             })?;
             // If the queue is full, drop the packet. The failure detector tolerates packet loss.
             let packet = Command::Input(Input::Packet(packet.packet));
-            if self.commands.try_send(packet).is_err() {
+            if commands.try_send(packet).is_err() {
                 self.gate.metrics().gossip_dropped.inc();
             }
         }
@@ -246,14 +268,14 @@ impl Peer for Connection {
     }
 
     async fn exchange(&self, request: Request<MemberList>) -> RpcResult<MemberList> {
-        self.dedicate_to_gossip()?;
         let request = Box::new(request.into_inner());
+        let commands = self.dedicate_to_gossip(request.caller.as_ref())?;
         let author = request.sender().ok();
         self.check(request.caller.as_ref(), author.as_ref())?;
         let (reply, response) = oneshot::channel();
         let command = Command::Exchange { request, reply };
         let stopping = || Status::unavailable("the node is stopping");
-        self.commands.send(command).await.map_err(|_| stopping())?;
+        commands.send(command).await.map_err(|_| stopping())?;
         response.await.map_err(|_| stopping())?.map(Response::new)
     }
 }

@@ -9,7 +9,7 @@ use ringpost_base::config::NodeConfig;
 use ringpost_base::id::{Generation, NodeId, ZoneName};
 use ringpost_cluster::membership::{Exchange, HealthFeedback, Identity, Record};
 use ringpost_cluster::ring::PREFERENCE_MAX;
-use ringpost_cluster::ring::view::{Member, MemberState, Metadata, Standing, Unstable};
+use ringpost_cluster::ring::view::{Member, MemberState, Metadata, Unstable};
 
 use super::proto::gossip_header::{IndirectProbe, Kind};
 use super::{WireError, ensure, number, proto, required};
@@ -122,8 +122,6 @@ impl From<Identity> for proto::Member {
             is_unfit: !value.metadata.is_fit,
             stable_min: value.metadata.stable_min.into(),
             data: Bytes::from_owner(Arc::clone(&value.metadata.data)),
-            is_starting: !value.standing.is_serving,
-            is_unreached: !value.standing.is_reached,
         }
     }
 }
@@ -157,10 +155,6 @@ impl TryFrom<proto::Member> for Identity {
                 stable_min: number(proto.stable_min)?,
                 // A slice would keep the whole receive buffer alive.
                 data: (*proto.data).into(),
-            },
-            standing: Standing {
-                is_serving: !proto.is_starting,
-                is_reached: !proto.is_unreached,
             },
             state: MemberState::Alive,
         };

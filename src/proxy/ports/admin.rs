@@ -11,10 +11,8 @@ use hyper::http::request::Parts;
 use hyper::{Method, Request, StatusCode};
 use percent_encoding::percent_decode_str;
 use ringpost_base::util::headers::single;
-use ringpost_cluster::ring::view::Member;
 use ringpost_net::credentials::{ApiKeys, KeyPermissions, Reloadable};
 use ringpost_net::listen::browsers::{reject_browsers, reject_foreign_hosts};
-use ringpost_net::peer::Host as _;
 use serde_json::{Map, json};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -26,10 +24,11 @@ use crate::error_log::Summary;
 use crate::forward::{Forwarder, Reply};
 use crate::peers::Offer;
 use crate::rules::headers::{Sender, prepare_request};
-use crate::rules::holds::is_counted;
+use crate::rules::member::AppState;
 use crate::rules::reuse::{Origin, Usage};
 use crate::rules::search::ROUTE_TIMEOUT;
 use crate::rules::target::{Refusal, Target};
+use crate::rules::view::Member;
 use crate::upstream::discard;
 
 /// Maximum body size for `/v1/all`. Unlike other bodies, it is held in memory, so that one slow app
@@ -70,6 +69,11 @@ impl AdminPort {
                 Box::pin(broadcast(node, head, body, &exchange.summary)).await
             }
             ["v1", "cluster"] => Ok(status::cluster(node).await.into()),
+            ["v1", "cluster", tail] if request.method() == Method::DELETE => {
+                let member = tail.strip_prefix("members/").ok_or(Error::NotFound)?;
+                let member = percent_decode_str(member).decode_utf8_lossy();
+                Ok(Box::pin(status::remove(node, &member)).await?.into())
+            }
             ["v1", "log-filter"] if request.method() == Method::PUT => {
                 let kind = single(request.headers(), CONTENT_TYPE).unwrap_or_default();
                 if !kind.to_ascii_lowercase().starts_with("application/json") {
@@ -167,11 +171,12 @@ async fn broadcast(
     let view = node.cluster.view();
     // A starting node may know only some of the members, and would skip the rest silently.
     let has_stopped = node.cluster.traffic.has_stopped_routing.initialized();
-    if node.cluster.is_starting() || view.ring.is_empty() || has_stopped {
+    if !view.me.profile.has_joined() || view.ring.is_empty() || has_stopped {
         return Err(status::not_serving(node));
     }
     let members = view.members.iter();
-    let members = members.filter(|member| is_counted(member) && member.standing.is_serving);
+    let members = members
+        .filter(|member| member.profile.has_joined() && member.profile.app != AppState::Absent);
     let statuses = members.map(async |member| {
         let sending = send_to(node, member, head.clone(), body.clone(), summary);
         let late = |_| Err(unreached(member, "its app did not respond within 10 s"));
@@ -180,7 +185,7 @@ async fn broadcast(
             node.errors.record(summary, &error);
             Some(error.status())
         });
-        Some((member.id.to_string(), status?.as_u16().into()))
+        Some((member.name.to_string(), status?.as_u16().into()))
     });
     let statuses = join_all(statuses.collect::<Vec<_>>()).await;
     let nodes: Map<_, _> = statuses.into_iter().flatten().collect();
@@ -188,20 +193,20 @@ async fn broadcast(
 }
 
 fn unreached(member: &Member, reason: impl std::fmt::Display) -> Error {
-    Error::Failed("it did not respond", Cause::new(&member.id, reason))
+    Error::Failed("it did not respond", Cause::new(&member.name, reason))
 }
 
 /// Makes one attempt to reach a member's app, because waiting for a dead one would delay the
 /// response about all the others. Returns `None` if the member is out of the ring and holds nothing.
 async fn send_to(
     node: &Arc<Forwarder>,
-    member: &Member,
+    member: &Arc<Member>,
     head: Parts,
     body: Bytes,
     summary: &Summary,
 ) -> Result<Option<StatusCode>, Error> {
     let offer = Offer {
-        target: Target::Node(member.id.clone()),
+        target: Target::Own,
         referrer: None,
         usage: Usage::Request(Origin::APP),
     };

@@ -2,29 +2,32 @@
 //! `ringpost serve`, so that the same commands work with both.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use hyper::{HeaderMap, Response, StatusCode, Uri};
-use ringpost_base::id::NodeId;
+use ringpost_base::config::address::dialable_host;
 use ringpost_base::metrics::exposition::{self, Exposition};
 use ringpost_base::util::lock::locked;
-use ringpost_cluster::ring::view::{Member, MemberState, View};
-use ringpost_net::peer::Host as _;
 use ringpost_net::runtime::log_queue::dropped_lines;
 use ringpost_net::runtime::process::{count_open_files, read_process};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use tokio::time::timeout;
 
+use crate::advice;
 use crate::error::{Body, Cause, Error, json, respond, text, with_sources};
 use crate::forward::Forwarder;
 use crate::metrics::ProxyReadings;
 use crate::peers::Call;
 use crate::rules::holds::HOLDS_MAX;
 use crate::rules::key::{self, KeySource};
-use crate::rules::mode::AppState;
-use crate::rules::target::{Key, is_in_ring};
+use crate::rules::member::{AppState, Link, ProcessId, Status};
+use crate::rules::roster::DismissError;
+use crate::rules::roster::seeds::Obstacle;
+use crate::rules::target::Key;
+use crate::rules::view::Member;
 
 /// How long an operator waits for the other nodes, one of which may be frozen.
 const SURVEY_TIMEOUT: Duration = Duration::from_millis(500);
@@ -66,22 +69,22 @@ pub fn report(node: &Forwarder, survey: &Survey) -> Report {
     }
 }
 
-/// Returns the report of each of the members that is up, or why there is none.
+/// Returns the report of each of these members, or why there is none.
 async fn survey<'a>(
     node: &Forwarder,
-    members: impl Iterator<Item = &'a Member>,
+    members: impl Iterator<Item = &'a Arc<Member>>,
     survey: &Survey,
-) -> BTreeMap<&'a NodeId, Result<Report, String>> {
+) -> BTreeMap<ProcessId, Result<Report, String>> {
     let mut calls = Vec::new();
-    for member in members.filter(|member| member.state != MemberState::Down) {
+    for member in members {
         calls.push(async move {
-            if member.id == node.cluster.me {
-                return (&member.id, Ok(report(node, survey)));
+            if member.process == node.cluster.process {
+                return (member.process, Ok(report(node, survey)));
             }
             let calling = node.peers.exchange(member, &Call::Survey, survey);
             let result = timeout(SURVEY_TIMEOUT, calling).await;
             let result = result.unwrap_or_else(|elapsed| Err(elapsed.into()));
-            (&member.id, result.map_err(|error| with_sources(&error)))
+            (member.process, result.map_err(|error| with_sources(&error)))
         });
     }
     join_all(calls).await.into_iter().collect()
@@ -91,9 +94,17 @@ async fn survey<'a>(
 pub fn probe(node: &Forwarder, path: &str) -> Option<Response<Body>> {
     let (problem, ok) = match path {
         // A stopping app answers nothing while it saves, and must not be restarted for that.
-        "/healthz" if locked(&node.lifecycle).is_stopping() => (None, "ok\n"),
-        "/healthz" => (node.health.why_dead(), "ok\n"),
-        "/readyz" => (node.why_not_ready(), "ready\n"),
+        "/healthz" if locked(&node.lifecycle).is_stopping() => (None, "ok\n".to_owned()),
+        "/healthz" => (node.health.why_dead(), "ok\n".to_owned()),
+        "/readyz" => {
+            // The other keys are still served, so a wait is no reason to send clients elsewhere.
+            let view = node.cluster.view();
+            let lines = ["ready".to_owned()].into_iter().chain(advice::waits(&view));
+            (
+                node.why_not_ready(),
+                lines.map(|line| line + "\n").collect(),
+            )
+        }
         _ => return None,
     };
     Some(match problem {
@@ -106,31 +117,34 @@ pub fn probe(node: &Forwarder, path: &str) -> Option<Response<Body>> {
 pub async fn cluster(node: &Forwarder) -> Response<Body> {
     let view = node.cluster.view();
     let reports = survey(node, view.members.iter(), &Survey::default()).await;
-    let describe = |member: &Member| {
-        let result = reports.get(&member.id).map(Result::as_ref);
-        let report = result.and_then(Result::ok);
+    let describe = |member: &Arc<Member>| {
+        let result = reports.get(&member.process).map(Result::as_ref);
+        let (report, profile) = (result.and_then(Result::ok), &member.profile);
         json!({
-            "id": member.id.as_str(),
-            "generation": member.generation.0,
-            "state": match member.state {
-                MemberState::Alive => "alive",
-                MemberState::Suspect => "suspect",
-                MemberState::Down => "down",
+            "id": member.name.as_str(),
+            "generation": profile.generation.0,
+            "state": match member.link {
+                Link::Up => "alive",
+                Link::Late => "suspect",
+                Link::Unreachable | Link::Silent => "down",
             },
-            "app": match AppState::of(member) {
+            "app": match profile.app {
                 AppState::Passing => "passing",
                 AppState::Failing => "failing",
-                AppState::Down => "down",
+                AppState::Starting | AppState::Down => "down",
+                AppState::Absent => "none",
             },
-            "draining": member.draining,
-            "serving": member.standing.is_serving,
-            "reached": member.standing.is_reached,
-            "in_ring": is_in_ring(&view, &member.id),
-            "why_out": why_out_of_ring(&view, member),
-            "url": member.url,
-            "peer": member.peer,
-            "weight": member.weight,
-            "share": view.share(&member.id),
+            "draining": profile.status == Status::Draining,
+            "serving": profile.has_joined(),
+            // Only a process that has answered becomes a member, and only then can it join.
+            "reached": profile.has_joined() || member.process != view.me.process,
+            "in_ring": member.is_in_ring,
+            "why_out": why_out_of_ring(member),
+            "waiting": advice::waiting_for(member),
+            "url": profile.url,
+            "peer": profile.address,
+            "weight": profile.weight,
+            "share": view.share(member),
             "holds": report.map(|it| it.holds),
             "key": report.map(|it| &it.key),
             "digest": report.map(|it| &it.digest),
@@ -140,14 +154,14 @@ pub async fn cluster(node: &Forwarder) -> Response<Body> {
             "call_error": result.and_then(Result::err),
         })
     };
-    let members = view.members.iter().map(describe).collect::<Value>();
+    let mut members = view.members.clone();
+    members.sort_by(|a, b| a.name.cmp(&b.name));
+    let members = members.iter().map(describe).collect::<Value>();
     let (not_ready, holds) = (node.why_not_ready(), node.cluster.holder.count());
-    let seeds = node.cluster.failed_seeds();
-    let failed_seeds = seeds.list();
-    let failed_seeds =
-        failed_seeds.map(|(seed, failure)| json!({"seed": seed, "reason": failure.reason}));
+    let failed_seeds = node.membership.seeds.failures().into_iter();
+    let failed_seeds = failed_seeds.map(|it| json!({"seed": it.seed, "reason": it.reason}));
     json(&json!({
-        "node": view.me.as_str(),
+        "node": view.me.name.as_str(),
         "mode": "proxy",
         "digest": view.ring.digest.to_string(),
         "key": node.cluster.key_sources,
@@ -159,18 +173,30 @@ pub async fn cluster(node: &Forwarder) -> Response<Body> {
     }))
 }
 
-fn why_out_of_ring(view: &View, member: &Member) -> Option<&'static str> {
-    let is_down = member.state == MemberState::Down;
-    let is_alone = view.members.len() == 1;
-    Some(match member.standing {
-        _ if is_in_ring(view, &member.id) => return None,
-        _ if member.draining && is_down => "it has left",
-        _ if member.draining => "it is stopping",
-        standing if !standing.is_reached && !is_alone => "no peer has reached its peer address",
-        _ if is_down => "it does not respond to gossip",
-        standing if !standing.is_serving => "it has not joined a ring",
+fn why_out_of_ring(member: &Member) -> Option<&'static str> {
+    Some(match (member.profile.status, member.profile.app) {
+        _ if member.is_in_ring => return None,
+        (Status::Draining, _) => "it is stopping",
+        (Status::Joining, _) => "it has not joined a ring",
+        (_, AppState::Absent) => "it is a witness",
+        (_, AppState::Starting) => "its app is starting",
         _ => "its app is down",
     })
+}
+
+/// `DELETE /v1/cluster/members/ADDRESS`: removes a member on the operator's word. Its ID works too.
+pub async fn remove(node: &Forwarder, name: &str) -> Result<Response<Body>, Error> {
+    let view = node.cluster.view();
+    let member = view.members.iter().find(|it| it.name.as_str() == name);
+    let address = member.map_or(name, |it| &it.profile.address);
+    let result = match dialable_host(address) {
+        Ok(_) => node.membership.dismiss(address).await,
+        Err(_) => Err(DismissError::Unknown),
+    };
+    result.map_err(|error| Error::NotRemoved(name.to_owned(), error))?;
+    Ok(json(
+        &json!({"node": view.me.name.as_str(), "removed": address}),
+    ))
 }
 
 /// `PUT /v1/log-filter[?node=ID]`: changes the log filter of all live nodes, or of one.
@@ -192,19 +218,24 @@ pub async fn set_log_filter(
         ));
     }
     let (view, only) = (node.cluster.view(), query_value(uri, "node")?);
-    let is_wanted = |id: &NodeId| only.as_ref().is_none_or(|it| it == id.as_str().as_bytes());
-    let members = view.members.iter().filter(|member| is_wanted(&member.id));
+    let is_wanted = |name: &str| only.as_ref().is_none_or(|it| it == name.as_bytes());
+    let members = view
+        .members
+        .iter()
+        .filter(|member| is_wanted(member.name.as_str()));
     let reports = survey(node, members, &Survey { log_filter }).await;
     if reports.is_empty() {
         return Err(Error::BadRequest("that node is not a live member"));
     }
     let (mut nodes, mut missing) = (Map::new(), Vec::new());
-    for (id, report) in reports {
+    for (process, report) in reports {
+        let id = view.name(process);
         match report.ok().and_then(|report| report.log_filter) {
             Some(filter) => drop(nodes.insert(id.to_string(), filter.into())),
-            None => missing.push(id.as_str()),
+            None => missing.push(id),
         }
     }
+    missing.sort();
     Ok(json(&json!({"missing": missing, "nodes": nodes})))
 }
 
@@ -225,9 +256,9 @@ pub async fn locate(node: &Forwarder, uri: &Uri) -> Result<Response<Body>, Error
     let member = node.locate(Key::new(&view, &key)).await?;
     Ok(json(&json!({
         "user": String::from_utf8_lossy(&key),
-        "node": member.id.as_str(),
-        "url": member.url,
-        "local": member.id == view.me,
+        "node": member.name.as_str(),
+        "url": member.profile.url,
+        "local": member.process == view.me.process,
     })))
 }
 
@@ -246,9 +277,13 @@ pub async fn metrics(node: &Forwarder) -> Response<Body> {
     cluster.shared_metrics.expose(&mut all);
     let readings = ProxyReadings {
         ready: node.why_not_ready().is_none(),
-        proxy_in_ring: is_in_ring(&view, &view.me),
+        proxy_in_ring: view.me.is_in_ring,
         proxy_ring_members: view.ring.nodes.len(),
-        proxy_app_up: view.me().is_some_and(|me| me.metadata.is_fit),
+        proxy_app_up: view.me.profile.app.is_healthy() || node.config.is_witness,
+        proxy_awaited_nodes: match node.membership.obstacle() {
+            Some(obstacle) => usize::from(matches!(obstacle, Obstacle::Silent(_))),
+            None => advice::waits(&view).count(),
+        },
         proxy_holds: holds,
         proxy_dropped_holds: cluster.holder.with(|holds, _| holds.dropped()),
         log_lines_dropped: dropped_lines(),
@@ -264,7 +299,7 @@ pub async fn metrics(node: &Forwarder) -> Response<Body> {
     ];
     let usage = [usage, node.capacity.usage()].concat();
     metrics.expose(&mut all, &readings, &cluster.key_sources, &usage);
-    let started_unix_ms = view.me().map_or(0, |me| me.generation.0);
+    let started_unix_ms = view.me.profile.generation.0;
     read_process(started_unix_ms, open_files.ok().flatten()).expose(&mut all);
     respond(StatusCode::OK, exposition::CONTENT_TYPE, all.finish())
 }

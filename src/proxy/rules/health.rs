@@ -1,8 +1,8 @@
-//! Turns the results of the app's health checks into the state that the node gossips.
+//! Turns the results of the app's health checks into the state that the node announces.
 
 use std::time::Duration;
 
-use crate::rules::mode::AppState;
+use crate::rules::member::AppState;
 
 /// How long checks must fail before the node leaves the ring, and how long the app must refuse
 /// connections before the node releases its keys. They stay put through a quick restart of the app.
@@ -48,7 +48,8 @@ impl Health {
         match self {
             Self::Passing => AppState::Passing,
             Self::Failing { .. } => AppState::Failing,
-            Self::Starting | Self::Down | Self::Recovering { .. } => AppState::Down,
+            Self::Starting => AppState::Starting,
+            Self::Down | Self::Recovering { .. } => AppState::Down,
         }
     }
 }
@@ -81,6 +82,7 @@ mod tests {
                 AppState::Passing => 'P',
                 AppState::Failing => 'F',
                 AppState::Down => 'D',
+                AppState::Starting | AppState::Absent => 'S',
             }
         };
         (0..).zip(checks.chars()).map(record).collect()
@@ -95,7 +97,7 @@ mod tests {
 
     #[test]
     fn one_pass_is_enough_at_startup() {
-        assert_eq!(states("-------+"), "DDDDDDDP");
+        assert_eq!(states("-------+"), "SSSSSSSP");
     }
 
     #[test]

@@ -8,14 +8,18 @@
 //! | Draining: saving | The handoff delay has passed since its app's last connection |
 //! | Draining: ending | The app has exited |
 //! | Left | The requests that it forwards have ended |
+//! | Fenced | Its app has been ended. A new process then takes its place |
 //!
 //! Phases can be skipped, but never repeated. The other nodes take over a node's keys once it has
-//! left, so a node that runs its app leaves only after that app has exited.
+//! left, so a node that runs its app leaves only after that app has exited. They do so too once its
+//! lease has run out, so a fenced node's app is killed by a deadline.
 //!
 //! Times are measured from an arbitrary common origin.
 
 use std::collections::VecDeque;
 use std::time::Duration;
+
+use super::failover::Failover;
 
 /// How long a connection has to finish once its key is released, or once one side has ended it.
 pub const GRACE: Duration = Duration::from_secs(5);
@@ -33,6 +37,7 @@ pub struct Plan {
     /// Whether the app is the node's command. A sidecar can neither signal its app nor see it exit.
     pub runs_app: bool,
     pub drain_timeout: Duration,
+    pub failover: Failover,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -40,6 +45,7 @@ pub enum Phase {
     Joining,
     Serving,
     Draining(Stage),
+    Fenced,
     Left,
 }
 
@@ -66,6 +72,10 @@ pub enum Event {
     AppExited,
     /// Nobody would end the app if this node died too.
     KeeperLost,
+    /// The lease ran out at this time.
+    LeaseEnded(Duration),
+    /// The others have removed this process, so a late save would overwrite newer data.
+    Expelled,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -74,8 +84,12 @@ pub enum Action {
     LeaveRing,
     /// Stop accepting connections, release all keys, and close every stream.
     Close,
-    /// Tell the other nodes that every hold has ended.
-    Goodbye,
+    /// Tell the other nodes that every hold has ended, or for a sidecar in a hurry, that it will.
+    Goodbye {
+        has_let_go: bool,
+    },
+    /// Drop every connection without another byte, and stop answering peers.
+    Halt,
     /// Fail the requests that have no route yet.
     StopRouting,
     Exit,
@@ -107,12 +121,12 @@ pub struct Ending {
 }
 
 impl Ending {
-    /// For an app whose sockets were closed at this time by an accident to the node or its keeper.
+    /// For an app whose sockets were closed at this time by fencing, or by the death of a process.
     /// It has a moment to save on their close, and another to save on SIGTERM.
-    pub fn forced(closed_at: Duration) -> Self {
+    pub fn forced(closed_at: Duration, failover: Failover) -> Self {
         Self {
-            terminate_at: closed_at + Duration::from_millis(1500),
-            kill_at: closed_at + Duration::from_millis(3500),
+            terminate_at: closed_at + failover.terminate_after(),
+            kill_at: closed_at + failover.kill_after(),
         }
     }
 
@@ -152,6 +166,8 @@ pub struct Lifecycle {
     /// When the phase began.
     since: Duration,
     ending: Option<Ending>,
+    /// Whether the node has been told to stop, or has reason to. A fenced one is then not replaced.
+    is_stopping: bool,
     is_aborted: bool,
     is_routing: bool,
     /// Routing does not stop before this time.
@@ -166,6 +182,7 @@ impl Lifecycle {
             phase: Phase::Joining,
             since: Duration::ZERO,
             ending: None,
+            is_stopping: false,
             is_aborted: false,
             is_routing: true,
             routes_until: Duration::ZERO,
@@ -178,7 +195,7 @@ impl Lifecycle {
     }
 
     pub fn is_stopping(&self) -> bool {
-        self.phase > Phase::Serving
+        self.is_stopping
     }
 
     /// Returns the signal that the app's processes must have received by now.
@@ -189,13 +206,21 @@ impl Lifecycle {
 
     pub fn handle(&mut self, now: Duration, event: Event) {
         self.is_aborted |= event == Event::Abort;
+        self.is_stopping |= matches!(event, Event::Stop | Event::Abort | Event::KeeperLost);
+        let failover = self.plan.failover;
         match (self.phase, event) {
+            (Phase::Left, _) => {}
+            (_, Event::LeaseEnded(at)) => self.fence(now, Ending::forced(at, failover)),
+            (_, Event::Expelled) | (Phase::Fenced, Event::Abort) => {
+                self.fence(now, Ending::within(now, Duration::ZERO));
+            }
+            (Phase::Fenced, Event::AppExited) => self.ending = None,
             (Phase::Joining, Event::Joined) => self.enter(now, Phase::Serving),
-            (Phase::Left, _) | (_, Event::Joined) | (Phase::Draining(_), Event::Stop) => {}
+            (Phase::Fenced, _) | (_, Event::Joined) | (Phase::Draining(_), Event::Stop) => {}
             (Phase::Joining, _) | (_, Event::AppExited) => self.enter(now, Phase::Left),
             (Phase::Serving, Event::Stop) => self.enter(now, Phase::Draining(Stage::Finishing)),
             (_, Event::Abort) => self.end_app(now, Ending::within(now, Duration::ZERO)),
-            (_, Event::KeeperLost) => self.end_app(now, Ending::forced(now)),
+            (_, Event::KeeperLost) => self.end_app(now, Ending::forced(now, failover)),
             // A wrapper such as `npm start` dies of our SIGTERM, and its server then needs its time.
             (_, Event::CommandExited) if self.signal(now).is_some() => {}
             (_, Event::CommandExited) => self.end_app(now, Ending::within(now, LEFTOVERS_TIMEOUT)),
@@ -224,6 +249,7 @@ impl Lifecycle {
             Phase::Draining(Stage::Saving) if load.is_settled => {
                 self.end_app(now, Ending::within(now, Duration::MAX));
             }
+            Phase::Fenced if self.ending.is_none() => self.actions.push_back(Action::Exit),
             Phase::Left if load.is_idle || self.is_aborted || now >= routing_end + GRACE => {
                 self.actions.push_back(Action::Exit);
             }
@@ -243,6 +269,19 @@ impl Lifecycle {
         self.enter(now, Phase::Draining(Stage::Ending));
     }
 
+    fn fence(&mut self, now: Duration, ending: Ending) {
+        let has_app = match self.phase {
+            Phase::Joining => false,
+            Phase::Fenced => self.ending.is_some(),
+            _ => self.plan.runs_app && !self.actions.contains(&Action::StartApp),
+        };
+        self.ending = has_app.then(|| self.ending.map_or(ending, |it| it.earliest(ending)));
+        if self.phase != Phase::Fenced {
+            self.actions = [Action::Halt].into();
+            (self.phase, self.since) = (Phase::Fenced, now);
+        }
+    }
+
     /// Moves on to a phase, with the actions of those that it skips.
     fn enter(&mut self, now: Duration, phase: Phase) {
         assert!(
@@ -253,10 +292,12 @@ impl Lifecycle {
         if phase == Phase::Serving && self.plan.runs_app {
             self.actions.push_back(Action::StartApp);
         }
+        self.is_stopping |= phase > Phase::Serving;
+        let has_let_go = self.plan.runs_app || !self.is_aborted;
         let steps = [
             (Phase::Draining(Stage::Finishing), Action::LeaveRing),
             (Phase::Draining(Stage::Saving), Action::Close),
-            (Phase::Left, Action::Goodbye),
+            (Phase::Left, Action::Goodbye { has_let_go }),
         ];
         let passed = steps.iter().filter(|it| self.phase < it.0 && it.0 <= phase);
         self.actions.extend(passed.map(|it| it.1));
@@ -266,9 +307,10 @@ impl Lifecycle {
 
 #[cfg(test)]
 mod tests {
-    use super::Action::{Close, Exit, Goodbye, LeaveRing, StartApp, StopRouting};
+    use super::Action::{Close, Exit, Halt, LeaveRing, StartApp, StopRouting};
     use super::*;
 
+    const GOODBYE: Action = Action::Goodbye { has_let_go: true };
     const BUSY: Load = Load {
         has_busy_keys: true,
         is_settled: false,
@@ -302,6 +344,7 @@ mod tests {
         let mut lifecycle = Lifecycle::new(Plan {
             runs_app,
             drain_timeout,
+            failover: Failover(Some(Failover::DEFAULT)),
         });
         lifecycle.handle(at(0), Event::Joined);
         let started = actions(&mut lifecycle, 0, BUSY);
@@ -321,7 +364,7 @@ mod tests {
         node.handle(at(23_001), Event::CommandExited);
         assert_eq!(node.signal(at(9_000_000)), Some(Signal::Terminate));
         node.handle(at(9_000_000), Event::AppExited);
-        assert_eq!(actions(&mut node, 9_000_000, SETTLED), [Goodbye]);
+        assert_eq!(actions(&mut node, 9_000_000, SETTLED), [GOODBYE]);
         assert_eq!(actions(&mut node, 9_001_000, SETTLED), [StopRouting]);
         assert_eq!(actions(&mut node, 9_006_000, SETTLED), [Exit]);
     }
@@ -331,7 +374,7 @@ mod tests {
         let mut node = serving(false);
         node.handle(at(0), Event::Stop);
         assert_eq!(actions(&mut node, 0, SAVING), [LeaveRing, Close]);
-        assert_eq!(actions(&mut node, 3000, SETTLED), [Goodbye]);
+        assert_eq!(actions(&mut node, 3000, SETTLED), [GOODBYE]);
         assert_eq!(node.signal(at(3000)), None);
     }
 
@@ -353,10 +396,32 @@ mod tests {
     }
 
     #[test]
+    fn a_fenced_node_kills_its_app_by_the_deadline_even_in_a_planned_stop() {
+        let mut node = serving(true);
+        node.handle(at(0), Event::Stop);
+        actions(&mut node, 0, SETTLED);
+        node.handle(at(12_000), Event::LeaseEnded(at(10_000)));
+        assert_eq!(actions(&mut node, 12_000, SETTLED), [Halt]);
+        let signals = [13_499, 13_500].map(|ms| node.signal(at(ms)));
+        assert_eq!(signals, [Some(Signal::Terminate), Some(Signal::Kill)]);
+        node.handle(at(13_600), Event::AppExited);
+        assert_eq!(actions(&mut node, 13_600, BUSY), [Exit]);
+        assert!(node.is_stopping());
+    }
+
+    #[test]
+    fn a_node_that_learns_of_its_removal_kills_its_app_at_once() {
+        let mut node = serving(true);
+        node.handle(at(5), Event::Expelled);
+        assert_eq!(node.signal(at(5)), Some(Signal::Kill));
+        assert!(!node.is_stopping());
+    }
+
+    #[test]
     fn a_crash_of_the_app_moves_its_keys_at_once() {
         let mut node = serving(true);
         node.handle(at(0), Event::AppExited);
-        assert_eq!(actions(&mut node, 0, BUSY), [LeaveRing, Close, Goodbye]);
+        assert_eq!(actions(&mut node, 0, BUSY), [LeaveRing, Close, GOODBYE]);
     }
 
     #[test]
@@ -364,6 +429,6 @@ mod tests {
         let mut node = Lifecycle::new(serving(true).plan);
         node.handle(at(0), Event::Stop);
         node.handle(at(0), Event::Joined);
-        assert_eq!(actions(&mut node, 0, BUSY), [LeaveRing, Close, Goodbye]);
+        assert_eq!(actions(&mut node, 0, BUSY), [LeaveRing, Close, GOODBYE]);
     }
 }

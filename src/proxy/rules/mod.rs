@@ -1,12 +1,12 @@
 //! The proxy's decisions, as pure functions and state machines.
 //!
 //! - [`key`] finds a request's key.
-//! - [`target`] finds the key's owner on the ring.
+//! - [`roster`] decides which processes are members, and whether this one may serve.
+//! - [`view`] builds the ring from what each [`member`] says about itself.
 //! - [`holds`] decides which node serves the key, and when it moves.
-//! - [`search`] leads a request to that node.
-//! - [`joining`] decides when a starting node may serve.
-//! - [`lifecycle`] decides how it stops, and when its app gets which signal.
-//! - [`mode`] defines what a node advertises through gossip.
+//! - [`search`] leads a request to that [`target`].
+//! - [`lifecycle`] decides how a node stops, and when its app gets which signal.
+//! - [`failover`] has the times that the roster and the lifecycle must agree on.
 //! - [`health`] decides when the app's checks take a node out of the ring.
 //! - [`headers`] decides which headers pass through.
 //! - [`reuse`] decides who may use a connection to the app next.
@@ -15,16 +15,18 @@
 // Callers pass in the time and random values. See clippy.toml for the forbidden methods.
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
+pub mod failover;
 #[cfg(test)]
 mod fixture;
 pub mod frames;
 pub mod headers;
 pub mod health;
 pub mod holds;
-pub mod joining;
 pub mod key;
 pub mod lifecycle;
-pub mod mode;
+pub mod member;
 pub mod reuse;
+pub mod roster;
 pub mod search;
 pub mod target;
+pub mod view;

@@ -6,9 +6,9 @@
 
 use std::time::Duration;
 
-use ringpost_base::id::NodeId;
 use ringpost_base::util::backoff::Backoff;
 
+use super::member::ProcessId;
 use super::target::Refusal;
 
 /// How long a request waits for an app.
@@ -26,24 +26,24 @@ const REFERRALS_MAX: u8 = 3;
 #[derive(Debug)]
 pub struct Search {
     /// The node to ask next.
-    pub node: NodeId,
+    pub node: ProcessId,
     /// The node that named it.
-    pub referrer: Option<NodeId>,
+    pub referrer: Option<ProcessId>,
     /// When to give up, measured from the start of the search.
     pub timeout: Duration,
-    entry: NodeId,
+    entry: ProcessId,
     handoff_delay: Duration,
     referrals: u8,
     backoff: Backoff,
 }
 
 impl Search {
-    pub fn new(entry: &NodeId, handoff_delay: Duration) -> Self {
+    pub fn new(entry: ProcessId, handoff_delay: Duration) -> Self {
         Self {
-            node: entry.clone(),
+            node: entry,
             referrer: None,
             timeout: ROUTE_TIMEOUT,
-            entry: entry.clone(),
+            entry,
             handoff_delay,
             referrals: 0,
             backoff: Backoff::spread(RETRY_DELAY_MIN, RETRY_DELAY_MIN, RETRY_DELAY_MAX),
@@ -56,7 +56,7 @@ impl Search {
         let pause = match refusal {
             Refusal::Elsewhere(node) if self.referrals < REFERRALS_MAX => {
                 self.referrals += 1;
-                self.referrer = Some(std::mem::replace(&mut self.node, node.clone()));
+                self.referrer = Some(std::mem::replace(&mut self.node, *node));
                 return None;
             }
             Refusal::Releasing(remaining) => {
@@ -66,7 +66,7 @@ impl Search {
             }
             _ => self.backoff.next(random),
         };
-        (self.node, self.referrer, self.referrals) = (self.entry.clone(), None, 0);
+        (self.node, self.referrer, self.referrals) = (self.entry, None, 0);
         Some(pause)
     }
 
@@ -79,12 +79,12 @@ impl Search {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rules::fixture::id;
+    use crate::rules::fixture::process;
 
     #[test]
     fn a_release_extends_the_wait_beyond_any_handoff_delay() {
         let timeouts = [3, 60].map(|delay| {
-            let mut search = Search::new(&id(1), Duration::from_secs(delay));
+            let mut search = Search::new(process(1), Duration::from_secs(delay));
             assert_eq!(search.timeout, ROUTE_TIMEOUT);
             search.advance(&Refusal::Releasing(Duration::ZERO), 0);
             search.timeout.as_secs()

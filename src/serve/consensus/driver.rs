@@ -36,7 +36,7 @@ use ringpost_map::bootstrap::{
 use ringpost_map::identity::ClusterIdentity;
 use ringpost_map::voters::Voter;
 use ringpost_map::{Blockers, MapState, Record};
-use ringpost_net::peer::SeedAddresses;
+use ringpost_net::peer::{SeedChanges, Seeds};
 use ringpost_net::runtime::tasks::Tasks;
 use ringpost_storage::map_files::Condition;
 use tokio::sync::{mpsc, watch};
@@ -121,7 +121,8 @@ impl Log for RaftState {
 pub(super) struct Driver {
     context: Arc<Context>,
     tasks: Tasks,
-    seeds: watch::Receiver<SeedAddresses>,
+    seeds: Arc<Seeds>,
+    seed_changes: SeedChanges,
     bootstrap: Bootstrap,
     raft_state: RaftState,
     local_identity: LocalIdentity,
@@ -144,7 +145,7 @@ impl Driver {
     pub fn new(
         context: Arc<Context>,
         tasks: Tasks,
-        seeds: watch::Receiver<SeedAddresses>,
+        seeds: Arc<Seeds>,
         found: RecoveredLog,
         local_identity: LocalIdentity,
         disk: Option<Disk>,
@@ -184,6 +185,7 @@ impl Driver {
             log_blockers_at: context.now() + LOG_BLOCKERS_AFTER,
             context,
             tasks,
+            seed_changes: seeds.subscribe(),
             seeds,
             bootstrap,
             raft_state: found
@@ -236,7 +238,7 @@ impl Driver {
             tokio::select! {
                 Some(command) = commands.recv() => self.handle_command(command).await,
                 Ok(()) = views.changed() => {}
-                Ok(()) = self.seeds.changed() => {}
+                () = self.seed_changes.changed() => {}
                 () = leadership_change(self.raft_state.instance()) => {}
                 Ok(()) = confirmations.changed() => {}
                 () = clock.sleep_aligned(tick) => {}
@@ -271,7 +273,6 @@ impl Driver {
         }
         let seeds: Vec<_> = self
             .seeds
-            .borrow()
             .nodes(&view)
             .into_iter()
             .map(|(_, node)| node)
@@ -579,7 +580,7 @@ impl Driver {
         };
         // Missing seeds and members only block the first bootstrap, so report none once we have a
         // map.
-        let mut seeds = self.seeds.borrow().nodes(&view);
+        let mut seeds = self.seeds.nodes(&view);
         let has_map = !matches!(self.raft_state, RaftState::NoMap);
         seeds.retain(|(_, node)| {
             !has_map && !live().any(|member| Some(&member.id) == node.as_ref())

@@ -63,7 +63,7 @@ use ringpost_cluster::ring::view::{MemberState, View};
 use ringpost_engine::router::Router;
 use ringpost_links::{MapCalls, MapService, Peers};
 use ringpost_map::{Coverage, ExclusiveResources, MapState, Record, Registration};
-use ringpost_net::peer::SeedAddresses;
+use ringpost_net::peer::Seeds;
 use ringpost_net::runtime::tasks::Tasks;
 use ringpost_storage::map_files::{Condition, MapFiles};
 use tokio::sync::{mpsc, watch};
@@ -93,7 +93,7 @@ pub struct Setup {
     pub router: Arc<Router>,
     pub peers: Arc<Peers>,
     pub views: watch::Receiver<Arc<View>>,
-    pub seeds: watch::Receiver<SeedAddresses>,
+    pub seeds: Arc<Seeds>,
     /// `None` on a diskless node.
     pub directory: Option<Directory>,
 }

@@ -41,10 +41,11 @@ impl Services for LinkServices {
                 .max_decoding_message_size(MAP_BYTES_MAX)
                 .max_encoding_message_size(MAP_BYTES_MAX)
                 .call(call),
-            _ => LinksServer::new(rpc)
+            LinksServer::<Rpc>::NAME => LinksServer::new(rpc)
                 .max_decoding_message_size(MESSAGE_BYTES_MAX)
                 .max_encoding_message_size(MESSAGE_BYTES_MAX)
                 .call(call),
+            _ => rpc.connection.reject_service(&call),
         }
     }
 }

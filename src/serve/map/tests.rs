@@ -1,7 +1,7 @@
 use super::fixture::{map_of, node, process, step};
 use super::*;
 use crate::advertised::Storage;
-use ringpost_cluster::ring::view::{Member, MemberState, Standing, View};
+use ringpost_cluster::ring::view::{Member, MemberState, View};
 use ringpost_cluster::ring::{Partitions, Seed};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -20,7 +20,6 @@ pub(super) fn view(live: &[&str]) -> View {
         leaving: false,
         restarts: false,
         unstable: None,
-        standing: Standing::FULL,
         state: MemberState::Alive,
     };
     let seed = Seed::for_cluster("test");

@@ -7,7 +7,7 @@ use ringpost::config::GossipConfig;
 use ringpost::id::{Generation, NodeId};
 use ringpost_cluster::membership::{Identity, Membership, Output};
 use ringpost_cluster::ring::Partitions;
-use ringpost_cluster::ring::view::{Member, MemberState, Standing, View};
+use ringpost_cluster::ring::view::{Member, MemberState, View};
 use ringpost_map::advertised::Storage;
 use ringpost_net::wire::GossipCodec;
 
@@ -53,7 +53,6 @@ impl Process {
             leaving: false,
             restarts: false,
             unstable: None,
-            standing: Standing::FULL,
             state: MemberState::Alive,
         });
         let config = GossipConfig::default();

@@ -8,7 +8,7 @@ use prost::Message as _;
 use ringpost::config::GossipConfig;
 use ringpost::id::{Generation, NodeId};
 use ringpost_cluster::membership::{Exchange, Identity, Input, Membership, Output};
-use ringpost_cluster::ring::view::{Member, MemberState, Standing};
+use ringpost_cluster::ring::view::{Member, MemberState};
 use ringpost_map::advertised::Storage;
 use ringpost_net::wire::{GossipCodec, proto};
 
@@ -117,7 +117,6 @@ fn identity(id: &str) -> Identity {
         leaving: false,
         restarts: false,
         unstable: None,
-        standing: Standing::FULL,
         state: MemberState::Alive,
     })
 }

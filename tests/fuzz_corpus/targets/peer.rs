@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use ringpost::config::{Config, MinReplicas, Quotas};
 use ringpost::id::{Generation, NodeId, StreamKey, UserId};
 use ringpost_chat::{FeedConfig, PartitionConfig, Resume, StreamLimits};
-use ringpost_cluster::ring::view::{Member, MemberState, Standing, View};
+use ringpost_cluster::ring::view::{Member, MemberState, View};
 use ringpost_cluster::ring::{Partitions, Seed};
 use ringpost_common::rpc::{Call, Decoder, Payload, RpcType};
 use ringpost_engine::router::{
@@ -461,7 +461,6 @@ fn view(count: usize) -> Arc<View> {
         leaving: false,
         restarts: false,
         unstable: None,
-        standing: Standing::FULL,
         state: MemberState::Alive,
     };
     let members = (1..=count).map(member).collect();

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
 
 use ringpost_base::id::{Generation, NodeId};
-use ringpost_cluster::ring::view::{LazyRing, Member, MemberState, Standing, View};
+use ringpost_cluster::ring::view::{LazyRing, Member, MemberState, View};
 use ringpost_cluster::ring::{PartitionId, Partitions, Seed};
 use ringpost_map::advertised::{Intent, Storage};
 use ringpost_map::{DirectoryId, Incarnation, MapState};
@@ -84,7 +84,6 @@ pub fn view_of(me: usize, rumors: &[Rumor]) -> View {
         leaving: rumor.phase == Phase::Leaving,
         restarts: rumor.restarts,
         unstable: None,
-        standing: Standing::FULL,
         state: if rumor.is_down {
             MemberState::Down
         } else {

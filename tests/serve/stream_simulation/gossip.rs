@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use rand::RngExt as _;
 use ringpost::id::{Generation, NodeId, StreamKey, ZoneName};
-use ringpost_cluster::ring::view::{Member, MemberState, Standing, Unstable, View};
+use ringpost_cluster::ring::view::{Member, MemberState, Unstable, View};
 use ringpost_cluster::ring::{PartitionId, Partitions, Seed};
 use ringpost_map::advertised::{DiskState, Storage};
 
@@ -118,7 +118,6 @@ impl Rings {
             leaving: record.leaving,
             restarts: record.restarts,
             unstable: record.unstable.then_some(Unstable::Slow),
-            standing: Standing::FULL,
             state: if record.down {
                 MemberState::Down
             } else {

@@ -8,23 +8,23 @@
 //! # Why a key has one holder
 //!
 //! A node takes a key only in a partition that it owns and has *cleared*, and only if nobody claims
-//! that key. It clears a partition once every member has told it which keys it holds there. An
-//! answer counts only if both nodes had the same membership, and the asker's has not changed since
-//! it asked.
+//! that key. It clears a partition once every member of its [roster](super::roster) has told it which
+//! keys it holds there. A member answers only for partitions that it does not own, and only to a
+//! node in its own roster. The answer counts only if the asker has owned the partition ever since it
+//! asked.
 //!
 //! So a member that answers has given up the partition, and has listed all of its keys in it. To
 //! take another, it must first clear the partition again, and for that the asker must give it up
-//! in turn. This is why there is no timeout: only gossip can excuse a member from answering.
+//! in turn. This is why there is no timeout: only a removal excuses a member from answering.
 //!
-//! # Failures
+//! # Two rings
 //!
-//! The claims of a member that is declared down are void, although it may only be paused or cut
-//! off. When it returns, the membership changes for at least one side. A node whose membership
-//! changes asks every member, and makes each of them ask back. So every owner learns of every hold
-//! again, and tells all but one holder of a key to release it.
+//! With `--stateless`, or after a firewall has hidden one ring from another, a key can have two
+//! holders. When two nodes meet, each asks the other. So every owner learns of every hold again, and
+//! tells all but one holder of a key to release it.
 //!
-//! Times are measured from an arbitrary common origin. `tests/proxy/holds_simulation/` runs this module
-//! with the real membership.
+//! Times are measured from an arbitrary common origin. `tests/proxy/holds_simulation/` runs this
+//! module with the roster and the lifecycle.
 
 mod claims;
 mod table;
@@ -36,22 +36,21 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ringpost_base::id::NodeId;
-use ringpost_cluster::ring::PartitionId;
-use ringpost_cluster::ring::view::{Member, MemberState, View};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use self::claims::Claims;
-pub use self::claims::{Answer, Ask, Question, Scope};
+pub use self::claims::{Answer, Ask, Question};
 pub use self::table::{HOLDS_MAX, Kind, Outcome};
 use self::table::{State, Table};
-use super::target::{Key, Refusal, owner};
+use super::member::ProcessId;
+use super::target::{Key, Refusal};
+use super::view::View;
 
 /// How long a key that is due to move waits for a moment in which no response would be cut.
 const QUIET_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a node keeps holds that are void because no peer can reach it. Nobody can ask it about
-/// them, so its keys would stay split. After a partition has healed, it is reached much sooner.
-const UNREACHED_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often to ask about a key that a removed sidecar may still have. The end of its holds changes
+/// the view, which ends any wait sooner.
+const LINGER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// When keys move.
 #[derive(Debug, Clone, Copy)]
@@ -64,31 +63,16 @@ pub struct Timing {
     pub awaits_exit: bool,
 }
 
-/// This node's relation to a partition.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Tenure {
-    /// It has not been the owner since this time.
-    Foreign { since: Duration },
-    /// It is the owner, but some member has yet to answer.
-    Asking,
-    /// It is the owner, and knows all claims.
-    Cleared,
-}
-
 /// One node's holds, and what it knows of those of others.
 ///
 /// Call [`Self::tick`] several times per second. After any call, [`Self::take_released`] may have
 /// connections to close, and [`Self::take_asks`] questions to send.
 pub struct Holds {
     view: Arc<View>,
-    /// A hash of what two nodes must agree on for an answer to count.
-    membership: u64,
-    /// Indexed by partition.
-    tenures: Vec<Tenure>,
+    /// For each partition, since when this node has not been its owner, or `None` if it is.
+    foreign_since: Vec<Option<Duration>>,
     table: Table,
     claims: Claims,
-    /// When to release everything, unless a peer reaches this node first.
-    give_up_at: Option<Duration>,
     timing: Timing,
     /// Whether the node is stopping, and takes no further keys.
     is_closed: bool,
@@ -106,14 +90,12 @@ pub struct Holds {
 impl Holds {
     /// Creates the state of a node that has just started. `salt` should be random.
     pub fn new(view: Arc<View>, timing: Timing, salt: u64) -> Self {
-        let since = Duration::ZERO;
+        assert!(!view.me.is_in_ring, "a node starts outside of the ring");
         let mut holds = Self {
             view: Arc::clone(&view),
-            membership: 0,
-            tenures: vec![Tenure::Foreign { since }; view.partitions.count().into()],
+            foreign_since: vec![Some(Duration::ZERO); view.partitions.count().into()],
             table: Table::new(timing.handoff_delay, timing.rebalance.is_some()),
             claims: Claims::default(),
-            give_up_at: None,
             timing,
             is_closed: false,
             moves: Vec::new(),
@@ -121,7 +103,7 @@ impl Holds {
             is_moving: false,
             salt,
         };
-        holds.set_view(since, view);
+        holds.set_view(Duration::ZERO, view);
         holds
     }
 
@@ -132,35 +114,16 @@ impl Holds {
     /// Adopts a newer view. Views may be skipped.
     pub fn set_view(&mut self, now: Duration, view: Arc<View>) {
         let before = std::mem::replace(&mut self.view, view);
-        let give_up_at = self.give_up_at.unwrap_or(now + UNREACHED_TIMEOUT);
-        self.give_up_at = (!self.is_member()).then_some(give_up_at);
-        let membership = membership_digest(&self.view);
-        // Others have taken keys in this node's partitions, which may never have changed owners here.
-        let was_declared_down = self.view.rejoins != before.rejoins;
-        if membership == self.membership && !was_declared_down {
-            return;
-        }
-        self.membership = membership;
         let view = &self.view;
-        for (partition, tenure) in view.partitions.all().zip(&mut self.tenures) {
-            *tenure = match (*tenure, is_owner(view, partition, &view.me)) {
-                (Tenure::Cleared, true) if !was_declared_down => Tenure::Cleared,
-                (_, true) => Tenure::Asking,
-                (Tenure::Foreign { since }, false) => Tenure::Foreign { since },
-                (_, false) => Tenure::Foreign { since: now },
-            };
-        }
-        let others = members(view).filter(|member| member.id != view.me);
-        let is_owned = |key: Key| is_owner(view, view.partitions.at(key.0), &view.me);
-        self.claims.restart(others, is_owned);
-        self.clear_if_answered();
-        self.schedule_moves();
-    }
-
-    fn clear_if_answered(&mut self) {
-        if self.claims.awaited().is_none() {
-            let asking = self.tenures.iter_mut().filter(|it| **it == Tenure::Asking);
-            asking.for_each(|tenure| *tenure = Tenure::Cleared);
+        // With duplicate IDs, a place on the ring can pass to another process.
+        let place = |view: &View| (view.ring.digest, view.me.is_in_ring, view.me.name.clone());
+        let has_new_ring = place(view) != place(&before);
+        self.claims.set_view(view, has_new_ring);
+        if has_new_ring {
+            for (partition, since) in view.partitions.all().zip(&mut self.foreign_since) {
+                *since = (!view.owns(partition)).then(|| since.unwrap_or(now));
+            }
+            self.schedule_moves();
         }
     }
 
@@ -171,9 +134,7 @@ impl Holds {
             return;
         };
         let schedule = |key: Key| {
-            let Tenure::Foreign { since } = self.tenure(key) else {
-                return None;
-            };
+            let since = self.foreign_since[self.view.partitions.at(key.0).get()]?;
             let [.., high, low] = xxh3_64_with_seed(&key.0.to_le_bytes(), self.salt).to_be_bytes();
             let fraction = f64::from(u16::from_be_bytes([high, low])) / f64::from(u16::MAX);
             let due_at = since + half + half.mul_f64(fraction);
@@ -185,19 +146,12 @@ impl Holds {
         self.moves.sort_unstable_by_key(|&entry| Reverse(entry));
     }
 
-    fn tenure(&self, key: Key) -> Tenure {
-        self.tenures[self.view.partitions.at(key.0).get()]
-    }
-
     /// Releases the keys whose time to move has come, and drops the holds that have expired.
     ///
     /// When the first key moves after a change, returns how many are to move in all. Otherwise,
     /// returns 0.
     pub fn tick(&mut self, now: Duration) -> usize {
         let mut count = 0;
-        if self.give_up_at.take_if(|at| *at <= now).is_some() {
-            count = self.release_all();
-        }
         while let Some((_, key)) = self.moves.pop_if(|(due, _)| *due <= now) {
             if self.table.has_exchanges(key) && self.due.insert(key) {
                 continue;
@@ -220,35 +174,39 @@ impl Holds {
         &mut self,
         now: Duration,
         key: Key,
-        referrer: Option<&NodeId>,
+        referrer: Option<ProcessId>,
     ) -> Result<(), Refusal> {
         self.table.expire(now);
         match self.table.state(now, key) {
-            // The other nodes consider this hold void, and may have given the key to one of them.
-            Some(State::Open) if !self.is_member() => {
-                return Err(Refusal::NotNow("no peer has reached it".into()));
-            }
             Some(State::Open) => return Ok(()),
             Some(State::Released { remaining }) => return Err(Refusal::Releasing(remaining)),
             None => {}
         }
-        match (self.tenure(key), self.claims.holder(key).cloned()) {
-            (Tenure::Foreign { .. }, _) => {
-                let owner = owner(&self.view, self.view.partitions.at(key.0));
-                let no_ring = || Refusal::NotNow("it knows no ring; see its /readyz".into());
-                Err(owner.map_or_else(no_ring, |it| Refusal::Elsewhere(it.id.clone())))
+        let (view, partition) = (&self.view, self.view.partitions.at(key.0));
+        let unanswered = |process| match view.member(process) {
+            None => Refusal::Releasing(LINGER_POLL_INTERVAL),
+            Some(member) => Refusal::NotNow(format!(
+                "it is waiting for {} to say which keys it holds",
+                member.name
+            )),
+        };
+        match view.owner(partition) {
+            None => return Err(Refusal::NotNow("it knows no ring; see its /readyz".into())),
+            Some(owner) if owner.process != view.me.process => {
+                return Err(Refusal::Elsewhere(owner.process));
             }
+            Some(_) => {}
+        }
+        match (self.claims.holder(key), self.claims.awaited(partition)) {
             // The referrer's word may be old, so only an answer of its own can end its claim.
-            (_, Some(holder)) if referrer == Some(&holder) => {
-                self.claims.doubt(&holder, key);
-                Err(unanswered(&holder))
+            (Some(holder), _) if referrer == Some(holder) || view.member(holder).is_none() => {
+                self.claims.doubt(holder, key);
+                Err(unanswered(holder))
             }
-            (_, Some(holder)) => Err(Refusal::Elsewhere(holder)),
-            (Tenure::Asking, None) => Err(unanswered(self.awaited().unwrap_or(&self.view.me))),
-            (Tenure::Cleared, None) if self.is_closed => {
-                Err(Refusal::NotNow("it is stopping".into()))
-            }
-            (Tenure::Cleared, None) => Ok(()),
+            (Some(holder), _) => Err(Refusal::Elsewhere(holder)),
+            (None, Some(awaited)) => Err(unanswered(awaited)),
+            (None, None) if self.is_closed => Err(Refusal::NotNow("it is stopping".into())),
+            (None, None) => Ok(()),
         }
     }
 
@@ -257,11 +215,11 @@ impl Holds {
         &mut self,
         now: Duration,
         key: Key,
-        referrer: Option<&NodeId>,
+        referrer: Option<ProcessId>,
         kind: Kind,
     ) -> Result<(), Refusal> {
         self.locate(now, key, referrer)?;
-        let full = || Refusal::Full(format!("it holds {HOLDS_MAX} keys that are in use"));
+        let full = || Refusal::Final(format!("it holds {HOLDS_MAX} keys that are in use"));
         self.table
             .open(now, key, kind)
             .then_some(())
@@ -321,37 +279,38 @@ impl Holds {
 
     /// Returns the questions that are due. Pass the outcome of each to [`Self::on_answer`].
     pub fn take_asks(&mut self, now: Duration) -> Vec<Ask> {
-        if !self.is_member() {
-            return Vec::new();
-        }
-        self.claims.take_asks(now, &self.view.me, self.membership)
+        self.claims.take_asks(now, &self.view)
     }
 
-    /// Answers another node's question, or returns `None` if their memberships differ.
+    /// Returns when [`Self::take_asks`] will repeat a question that has not been answered in full.
+    pub fn next_retry(&self) -> Option<Duration> {
+        self.claims.next_retry(&self.view)
+    }
+
+    /// Answers another node's question, or returns `None` if that node is not in this one's view.
+    ///
+    /// This node could otherwise gain a partition that it has given up, and not ask that node.
     pub fn answer(&mut self, now: Duration, question: &Question) -> Option<Answer> {
-        if question.membership != self.membership {
-            return None;
-        }
+        let view = &self.view;
+        view.member(question.from)?;
         self.table.expire(now);
-        let keys: Vec<Key> = match &question.scope {
-            Scope::All { is_news } => {
-                if *is_news {
-                    self.claims.refresh(&question.from);
-                }
-                let partitions = self.view.partitions;
-                let owned = partitions.all();
-                let owned = owned.filter(|&it| is_owner(&self.view, it, &question.from));
-                let keys = owned.flat_map(|it| self.table.keys_in(partitions.arc(it)));
-                keys.collect()
-            }
-            Scope::Keys { keys, duplicates } => {
-                for &key in duplicates {
-                    self.table.release(key);
-                }
-                keys.clone()
-            }
+        if question.is_first {
+            self.claims.refresh(question.from);
+        }
+        for &key in &question.duplicates {
+            self.table.release(key);
+        }
+        let partitions = question.partitions.iter().copied();
+        let (withheld, yielded): (Vec<_>, Vec<_>) =
+            partitions.partition(|it| !view.partitions.contains(*it) || view.owns(*it));
+        let keys = yielded
+            .iter()
+            .flat_map(|it| self.table.keys_in(view.partitions.arc(*it)));
+        let keys = keys.chain(question.keys.iter().copied());
+        let mut answer = Answer {
+            withheld,
+            ..Answer::default()
         };
-        let mut answer = Answer::default();
         for key in keys {
             match self.table.state(now, key) {
                 Some(State::Open) => answer.open.push(key),
@@ -366,51 +325,12 @@ impl Holds {
     /// turned out to have two holders.
     pub fn on_answer(&mut self, now: Duration, ask: &Ask, answer: Option<Answer>) -> usize {
         let is_held = |key| self.table.state(now, key) == Some(State::Open);
-        let duplicates = self.claims.record(now, ask, answer, is_held);
-        if matches!(ask.question.scope, Scope::All { .. }) {
-            self.clear_if_answered();
-        }
-        duplicates
-    }
-
-    /// Returns a member that has not answered since the membership last changed, if there is one.
-    pub fn awaited(&self) -> Option<&NodeId> {
-        self.claims.awaited()
+        self.claims
+            .record(now, self.view.partitions, (ask, answer), is_held)
     }
 
     /// Returns the number of holds, including those that are idle or being released.
     pub fn count(&self) -> usize {
         self.table.len()
     }
-
-    fn is_member(&self) -> bool {
-        self.view.me().is_some_and(is_counted)
-    }
-}
-
-fn unanswered(member: &NodeId) -> Refusal {
-    Refusal::NotNow(format!(
-        "it is waiting for {member} to say which keys it holds"
-    ))
-}
-
-fn is_owner(view: &View, partition: PartitionId, node: &NodeId) -> bool {
-    owner(view, partition).is_some_and(|owner| owner.id == *node)
-}
-
-/// Returns whether a member's holds count, so that owners wait for its answers.
-pub fn is_counted(member: &Member) -> bool {
-    member.state != MemberState::Down && member.standing.is_reached
-}
-
-fn members(view: &View) -> impl Iterator<Item = &Member> {
-    view.members.iter().filter(|member| is_counted(member))
-}
-
-/// Hashes the ring and the processes that count. Nothing else affects who may take a key.
-fn membership_digest(view: &View) -> u64 {
-    members(view).fold(view.ring.digest.0, |digest, member| {
-        let digest = xxh3_64_with_seed(member.id.as_str().as_bytes(), digest);
-        xxh3_64_with_seed(&member.generation.0.to_le_bytes(), digest)
-    })
 }

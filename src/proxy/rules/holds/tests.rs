@@ -1,11 +1,10 @@
 //! The rules one at a time. The simulation covers their interplay.
 
-use crate::rules::mode::AppState::{self, Down, Passing};
-
 use super::Kind::{Exchange, Stream};
 use super::Outcome::{Rejected, Served, Unseen};
 use super::*;
-use crate::rules::fixture::{changed, healthy, id, view};
+use crate::rules::fixture::{healthy, process, profile, view, view_of};
+use crate::rules::member::AppState::{self, Down, Passing, Starting};
 
 const DELAY: Duration = Duration::from_secs(3);
 
@@ -13,22 +12,22 @@ fn at(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
 }
 
-fn seen_by(number: usize, view: &View) -> Arc<View> {
-    let members = view.members.clone();
-    Arc::new(View::new(id(number), view.seed, view.partitions, members))
-}
-
-/// Returns n1, n2, … with this view, once all have answered each other.
-fn cluster(view: &View, rebalance: Option<u64>) -> Vec<Holds> {
+/// Returns n1, n2, … with these apps, once all have answered each other.
+fn cluster(apps: &[AppState], rebalance: Option<u64>) -> Vec<Holds> {
     let timing = Timing {
         handoff_delay: DELAY,
         rebalance: rebalance.map(at),
         awaits_exit: true,
     };
-    let numbers = 1..=view.members.len();
-    let start = |number| Holds::new(seen_by(number, view), timing, 7);
-    let mut nodes: Vec<_> = numbers.map(start).collect();
-    settle(&mut nodes, at(0));
+    let start = |number| {
+        Holds::new(
+            Arc::new(view_of(number, vec![profile(number, Starting)])),
+            timing,
+            7,
+        )
+    };
+    let mut nodes: Vec<_> = (1..=apps.len()).map(start).collect();
+    change(&mut nodes, at(0), apps);
     nodes
 }
 
@@ -39,7 +38,7 @@ fn settle(nodes: &mut [Holds], now: Duration) -> usize {
         let before = count;
         for from in 0..nodes.len() {
             for ask in nodes[from].take_asks(now) {
-                let to = nodes.iter_mut().find(|it| it.view.me == ask.to.node);
+                let to = nodes.iter_mut().find(|it| it.view.me.process == ask.to);
                 let answer = to.and_then(|to| to.answer(now, &ask.question));
                 nodes[from].on_answer(now, &ask, answer);
                 count += 1;
@@ -51,24 +50,24 @@ fn settle(nodes: &mut [Holds], now: Duration) -> usize {
     }
 }
 
-fn change(nodes: &mut [Holds], now: Duration, view: &View) {
+fn change(nodes: &mut [Holds], now: Duration, apps: &[AppState]) {
     for (number, node) in (1..).zip(nodes.iter_mut()) {
-        node.set_view(now, seen_by(number, view));
+        node.set_view(now, Arc::new(view(number, apps)));
     }
     settle(nodes, now);
 }
 
 /// Returns keys that this node owns when all of `count` apps are healthy.
 fn keys_of(number: usize, count: usize) -> impl Iterator<Item = Key> {
-    let view = healthy(count);
+    let view = view(number, &healthy(count));
     let keys = (1..).map(|it: u64| Key(it.wrapping_mul(0x9e37_79b9_7f4a_7c15)));
-    keys.filter(move |key| is_owner(&view, view.partitions.at(key.0), &id(number)))
+    keys.filter(move |key| view.owns(view.partitions.at(key.0)))
 }
 
 /// Returns two nodes and a key of n2, with a request in progress at n1 since before second 0.
 fn stray(rebalance: Option<u64>) -> (Vec<Holds>, Key) {
     let key = keys_of(2, 2).next().unwrap();
-    let mut nodes = cluster(&view(&[Passing, Down]), rebalance);
+    let mut nodes = cluster(&[Passing, Down], rebalance);
     nodes[0].accept(at(0), key, None, Stream).unwrap();
     change(&mut nodes, at(0), &healthy(2));
     (nodes, key)
@@ -79,10 +78,15 @@ fn use_once(node: &mut Holds, now: Duration, key: Key) {
     node.finish(now, key, Stream, Served);
 }
 
+fn waits_for_n1() -> Result<(), Refusal> {
+    let reason = "it is waiting for n1 to say which keys it holds";
+    Err(Refusal::NotNow(reason.to_owned()))
+}
+
 #[test]
 fn the_owner_takes_a_released_key_only_after_the_delay_and_an_answer() {
     let (mut nodes, key) = stray(None);
-    let elsewhere = |number| Err(Refusal::Elsewhere(id(number)));
+    let elsewhere = |number| Err(Refusal::Elsewhere(process(number)));
     assert_eq!(nodes[1].accept(at(1), key, None, Stream), elsewhere(1));
     nodes[0].release_all();
     assert_eq!(nodes[0].take_released(), [key]);
@@ -91,8 +95,8 @@ fn the_owner_takes_a_released_key_only_after_the_delay_and_an_answer() {
     nodes[0].finish(at(20), key, Stream, Served);
     assert_eq!(nodes[0].accept(at(22), key, None, Stream), releasing(1));
     for (second, expected) in [(22, elsewhere(1)), (23, Ok(()))] {
-        let doubted = nodes[1].accept(at(second), key, Some(&id(1)), Stream);
-        assert_eq!(doubted, Err(unanswered(&id(1))));
+        let doubted = nodes[1].accept(at(second), key, Some(process(1)), Stream);
+        assert_eq!(doubted, waits_for_n1());
         settle(&mut nodes, at(second));
         assert_eq!(nodes[1].accept(at(second), key, None, Stream), expected);
     }
@@ -101,14 +105,14 @@ fn the_owner_takes_a_released_key_only_after_the_delay_and_an_answer() {
 
 #[test]
 fn keys_move_throughout_the_second_half_of_the_rebalance_period() {
-    let mut nodes = cluster(&view(&[Passing, Down]), Some(120));
+    let mut nodes = cluster(&[Passing, Down], Some(120));
     for key in keys_of(2, 2).take(100).chain(keys_of(1, 2).take(100)) {
         nodes[0].accept(at(0), key, None, Stream).unwrap();
     }
     // A change that is undone within a minute starts the period anew.
     change(&mut nodes, at(0), &healthy(2));
     nodes[0].tick(at(59));
-    change(&mut nodes, at(59), &view(&[Passing, Down]));
+    change(&mut nodes, at(59), &[Passing, Down]);
     change(&mut nodes, at(100), &healthy(2));
     let released = [159, 190, 220, 1000].map(|second| {
         nodes[0].tick(at(second));
@@ -157,7 +161,7 @@ fn a_full_table_drops_its_oldest_idle_hold_but_not_within_the_delay() {
         use_once(node, Duration::from_micros(key), Key(key));
     }
     let refusal = node.accept(at(2), Key(0), None, Stream);
-    assert!(matches!(refusal, Err(Refusal::Full(_))));
+    assert!(matches!(refusal, Err(Refusal::Final(_))));
     use_once(node, at(2), Key(1));
     use_once(node, at(10), Key(0));
     assert_eq!((node.count(), node.dropped()), (HOLDS_MAX, 1));
@@ -197,24 +201,46 @@ fn rebalancing_waits_a_minute_for_a_moment_without_exchanges() {
 }
 
 #[test]
-fn an_answer_from_before_a_change_does_not_count_even_if_the_membership_recurs() {
+fn an_answer_does_not_count_for_a_partition_that_was_lost_and_regained_meanwhile() {
     let key = keys_of(2, 2).next().unwrap();
-    let apps: [&[AppState]; 2] = [&[Passing, Down], &[Passing, Passing]];
-    let [without, with] = apps.map(view);
-    let mut nodes = cluster(&without, None);
-    nodes[0].set_view(at(1), seen_by(1, &with));
-    nodes[1].set_view(at(1), seen_by(2, &with));
+    let mut nodes = cluster(&[Passing, Down], None);
+    for (number, node) in (1..).zip(&mut nodes) {
+        node.set_view(at(1), Arc::new(view(number, &healthy(2))));
+    }
     let ask = nodes[1].take_asks(at(1)).remove(0);
     let delayed = nodes[0].answer(at(1), &ask.question);
-    change(&mut nodes, at(2), &without);
+    change(&mut nodes, at(2), &[Passing, Down]);
     nodes[0].accept(at(2), key, None, Stream).unwrap();
-    nodes[1].set_view(at(3), seen_by(2, &with));
-    nodes[1].take_asks(at(3));
+    nodes[1].set_view(at(3), Arc::new(view(2, &healthy(2))));
     nodes[1].on_answer(at(3), &ask, delayed);
-    assert_eq!(
-        nodes[1].accept(at(99), key, None, Stream),
-        Err(unanswered(&id(1)))
-    );
+    assert_eq!(nodes[1].accept(at(99), key, None, Stream), waits_for_n1());
+}
+
+#[test]
+fn a_member_answers_neither_for_its_own_partitions_nor_a_stranger() {
+    let key = keys_of(2, 2).next().unwrap();
+    let alone = view(1, &healthy(1));
+    for n1_sees in [view(1, &[Passing, Down]), alone] {
+        let mut nodes = cluster(&[Passing, Down], None);
+        nodes[0].set_view(at(1), Arc::new(n1_sees));
+        nodes[1].set_view(at(1), Arc::new(view(2, &healthy(2))));
+        settle(&mut nodes, at(1));
+        assert_eq!(nodes[1].locate(at(1), key, None), waits_for_n1());
+    }
+}
+
+#[test]
+fn the_keys_of_a_removed_sidecar_wait_while_it_lingers() {
+    let (mut nodes, held) = stray(None);
+    let owned = keys_of(1, 2).next().unwrap();
+    for lingers in [true, false] {
+        let mut view = view_of(2, vec![profile(2, Passing)]);
+        view.lingering.extend(lingers.then(|| process(1)));
+        nodes[1].set_view(at(1), Arc::new(view));
+        for key in [held, owned] {
+            assert_eq!(nodes[1].locate(at(1), key, None).is_err(), lingers);
+        }
+    }
 }
 
 #[test]
@@ -222,8 +248,7 @@ fn an_owner_that_never_noticed_its_outage_keeps_its_keys_and_learns_of_new_ones(
     let [shared, new] = [0, 1].map(|index| keys_of(2, 2).nth(index).unwrap());
     let mut nodes = cluster(&healthy(2), None);
     nodes[1].accept(at(0), shared, None, Stream).unwrap();
-    let paused = changed(&healthy(2), 1, |member| member.state = MemberState::Down);
-    nodes[0].set_view(at(1), seen_by(1, &paused));
+    nodes[0].set_view(at(1), Arc::new(view(1, &healthy(1))));
     for key in [shared, new] {
         nodes[0].accept(at(1), key, None, Stream).unwrap();
     }
@@ -231,22 +256,7 @@ fn an_owner_that_never_noticed_its_outage_keeps_its_keys_and_learns_of_new_ones(
     assert_eq!(nodes[0].take_released(), [shared]);
     assert_eq!(nodes[1].take_released(), []);
     let refusal = nodes[1].accept(at(2), new, None, Stream);
-    assert_eq!(refusal, Err(Refusal::Elsewhere(id(1))));
-}
-
-#[test]
-fn a_release_that_is_long_over_does_not_count_against_a_new_hold() {
-    let (mut nodes, key) = stray(None);
-    nodes[0].release_all();
-    nodes[0].finish(at(59), key, Stream, Served);
-    assert_eq!(nodes[0].take_released(), [key]);
-    // The owner hears of the release, and is then paused while n1 takes the key again.
-    settle(&mut nodes, at(60));
-    let paused = changed(&healthy(2), 1, |member| member.state = MemberState::Down);
-    nodes[0].set_view(at(70), seen_by(1, &paused));
-    nodes[0].accept(at(70), key, None, Stream).unwrap();
-    change(&mut nodes, at(80), &healthy(2));
-    assert_eq!(nodes[0].take_released(), []);
+    assert_eq!(refusal, Err(Refusal::Elsewhere(process(1))));
 }
 
 #[test]
@@ -257,17 +267,4 @@ fn only_holders_are_asked_again_and_only_once_a_minute() {
     nodes[0].finish(at(60), key, Stream, Unseen);
     assert_eq!(settle(&mut nodes, at(120)), 1);
     assert_eq!(settle(&mut nodes, at(1000)), 0);
-}
-
-#[test]
-fn a_node_that_stays_unreachable_releases_its_void_holds() {
-    let (mut nodes, key) = stray(None);
-    let unreached = changed(&healthy(2), 0, |member| member.standing.is_reached = false);
-    change(&mut nodes, at(1), &unreached);
-    change(&mut nodes, at(2), &healthy(2));
-    change(&mut nodes, at(10), &unreached);
-    nodes[0].tick(at(14));
-    assert_eq!(nodes[0].take_released(), []);
-    nodes[0].tick(at(15));
-    assert_eq!(nodes[0].take_released(), [key]);
 }

@@ -255,13 +255,11 @@ pub(super) async fn cluster(State(admin): AdminState) -> Response {
             DiskState::Failed | DiskState::Rejecting => Disk::Failed,
         }),
     });
-    let failed_seeds = admin
-        .readiness
-        .failed_seeds()
-        .list()
-        .map(|(seed, failure)| FailedSeed {
-            reason: failure.reason.clone(),
-            seed: seed.to_owned(),
+    let failures = admin.readiness.seeds.failures().into_iter();
+    let failed_seeds = failures
+        .map(|failure| FailedSeed {
+            reason: failure.reason,
+            seed: failure.seed,
         })
         .collect();
     let sessions = router.stats().session_count();

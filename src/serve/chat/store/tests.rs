@@ -11,7 +11,7 @@ use std::time::Duration;
 use ringpost_base::config::millis;
 use ringpost_base::id::{Generation, NodeId};
 use ringpost_cluster::ring::view::MemberState::Alive;
-use ringpost_cluster::ring::view::{Member, MemberState, Standing, View};
+use ringpost_cluster::ring::view::{Member, MemberState, View};
 use ringpost_cluster::ring::{Partitions, Seed};
 use ringpost_common::config::{MinReplicas, Quotas};
 use ringpost_common::id::{RoomName, UserId};
@@ -59,7 +59,6 @@ fn view(me: &str, members: &[(&str, MemberState)], partitions: Partitions) -> Vi
         leaving: false,
         restarts: false,
         unstable: None,
-        standing: Standing::FULL,
         state: *state,
     });
     View::new(

@@ -1,10 +1,9 @@
 //! Readiness, as reported by `/readyz`: whether load balancers should send clients to this node.
 
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
-use ringpost_base::util::lock::locked;
-use ringpost_cluster::membership::seeds::FailedSeeds;
 use ringpost_map::advertised::DiskState;
+use ringpost_net::peer::Seeds;
 
 use super::liveness::Liveness;
 use crate::router::Router;
@@ -52,28 +51,22 @@ impl NotReady {
 pub struct Readiness {
     router: Arc<Router>,
     liveness: Arc<Liveness>,
-    failed_seeds: Mutex<FailedSeeds>,
+    pub seeds: Arc<Seeds>,
 }
 
 impl Readiness {
     /// Creates the initial state, which is healthy and has no failed seeds.
     pub fn new(router: Arc<Router>) -> Self {
         Self {
+            seeds: Seeds::new(router.me().clone(), &router.config.node.seeds),
             router,
             liveness: Arc::default(),
-            failed_seeds: Mutex::default(),
         }
     }
 
     /// Returns the liveness state that the watchdog updates.
     pub fn liveness(&self) -> &Arc<Liveness> {
         &self.liveness
-    }
-
-    /// Locks the list of unreachable seeds, which gossip maintains. Health probes block while the
-    /// guard is held.
-    pub fn failed_seeds(&self) -> MutexGuard<'_, FailedSeeds> {
-        locked(&self.failed_seeds)
     }
 
     /// Returns the reason the node is not ready for clients, or `None` if it is ready.
@@ -121,7 +114,7 @@ impl Readiness {
 
     /// Returns `true` if this node is the only live member even though its seeds list other nodes.
     pub fn is_alone_despite_seeds(&self) -> bool {
-        self.router.topology().links().next().is_none() && self.failed_seeds().list().len() > 0
+        self.router.topology().links().next().is_none() && !self.seeds.failures().is_empty()
     }
 
     /// Returns `true` if this node's clock is probably the wrong one.
@@ -129,11 +122,8 @@ impl Readiness {
     /// That is the case if peers reject it because of clock skew, and either it has not joined a
     /// cluster yet or those peers outnumber the nodes in its own cluster.
     pub fn has_wrong_clock(&self) -> bool {
-        let rejections: usize = self
-            .failed_seeds()
-            .list()
-            .map(|(_, failure)| failure.clock_mismatches)
-            .sum();
+        let failures = self.seeds.failures();
+        let rejections: usize = failures.iter().map(|it| it.clock_mismatches).sum();
         let nodes = self.router.topology().links().count() + 1;
         rejections > 0 && (!self.router.cluster.has_joined() || rejections > nodes)
     }

@@ -13,7 +13,7 @@ use ringpost_chat::{
     Budget, FeedConfig, PartitionConfig, PartitionSet, Position, Process, SenderTombstones, Store,
     StreamLimits,
 };
-use ringpost_cluster::ring::view::{Member, MemberState, Standing, View};
+use ringpost_cluster::ring::view::{Member, MemberState, View};
 use ringpost_cluster::ring::{Partitions, Seed};
 use ringpost_common::config::{Config, MinReplicas, Quotas};
 use ringpost_common::id::{RoomName, SessionId, StreamKey, UserId};
@@ -57,7 +57,6 @@ pub fn view_of(me: &str, names: &[&str]) -> Arc<View> {
         leaving: false,
         restarts: false,
         unstable: None,
-        standing: Standing::FULL,
         state: MemberState::Alive,
     });
     let me = NodeId::new(me).unwrap();

@@ -25,7 +25,6 @@ fn view(members: &[(&str, MemberState)]) -> View {
         leaving: false,
         restarts: false,
         unstable: None,
-        standing: ringpost_cluster::ring::view::Standing::FULL,
         state: *state,
     });
     View::new(

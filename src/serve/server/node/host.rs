@@ -1,12 +1,11 @@
 //! Connects gossip and the peer port to the router.
 
-use std::sync::{Arc, MutexGuard};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message as _;
 use ringpost_base::id::{Generation, NodeId};
 use ringpost_base::metrics::shared::SharedMetrics;
-use ringpost_cluster::membership::seeds::{FailedSeeds, SeedReply};
 use ringpost_cluster::ring::view::{Member, MemberState, PeerId};
 use ringpost_common::config::Config;
 use ringpost_engine::router::Router;
@@ -14,7 +13,7 @@ use ringpost_engine::service::Readiness;
 use ringpost_map::advertised::{DiskState, Storage};
 use ringpost_map::identity::{ClusterIdentity, Contact, Rejection, Relation};
 use ringpost_net::listen::addresses::Ready;
-use ringpost_net::peer::{Candidate, Host, Mode, PeerGate, Slowdown, metadata};
+use ringpost_net::peer::{Candidate, GossipHost, Host, Mode, PeerGate, Slowdown, metadata};
 use ringpost_protocol::wire::proto::CallerData;
 use ringpost_protocol::wire::{PROTOCOL_VERSION, WireError};
 use tonic::Status;
@@ -47,7 +46,6 @@ pub(super) struct NodeHost {
     /// See [`ArchiveStore::file_id`](ringpost_archive::ArchiveStore::file_id). `None` without an
     /// archive.
     pub archive_file: Option<u64>,
-    pub has_one_seed: bool,
 }
 
 impl NodeHost {
@@ -86,23 +84,7 @@ impl NodeHost {
     }
 }
 
-impl Host for NodeHost {
-    fn generation(&self) -> Generation {
-        self.router.generation()
-    }
-
-    fn metrics(&self) -> &SharedMetrics {
-        &self.router.counters().shared
-    }
-
-    fn slowdown(&self) -> &Slowdown {
-        &self.router.cluster.slowdown
-    }
-
-    fn failed_seeds(&self) -> MutexGuard<'_, FailedSeeds> {
-        self.readiness.failed_seeds()
-    }
-
+impl GossipHost for NodeHost {
     fn is_healthy(&self) -> bool {
         self.readiness.liveness().why_not_healthy().is_none()
     }
@@ -115,14 +97,22 @@ impl Host for NodeHost {
         self.router.topology().links().next().is_none()
     }
 
-    /// A node that is its own only seed has no other nodes to wait for.
-    fn on_seed_replies(&self, _: &str, replies: Vec<(String, SeedReply)>) {
-        let me = self.router.topology().view.me.clone();
-        let is_me = |reply: &SeedReply| matches!(reply, SeedReply::Node(it) if it.node == me);
-        let is_own = !replies.is_empty() && replies.iter().all(|(_, reply)| is_me(reply));
-        if self.has_one_seed && is_own {
-            self.router.cluster.bootstrap();
-        }
+    fn on_only_seed(&self) {
+        self.router.cluster.bootstrap();
+    }
+}
+
+impl Host for NodeHost {
+    fn generation(&self) -> Generation {
+        self.router.generation()
+    }
+
+    fn metrics(&self) -> &SharedMetrics {
+        &self.router.counters().shared
+    }
+
+    fn slowdown(&self) -> &Slowdown {
+        &self.router.cluster.slowdown
     }
 
     fn describe(&self) -> Bytes {

@@ -258,7 +258,12 @@ impl Node {
         let gate = Arc::new(parts.peer_gate(&config, trust.peers));
         let peers = Peers::new(Arc::clone(&gate), Arc::clone(&router), parts.relay.key());
         let peers = Arc::new(peers);
-        let driver = GossipDriver::new(membership, config.seeds.clone(), Arc::clone(&gate));
+        let driver = GossipDriver::new(
+            membership,
+            config.seeds.clone(),
+            Arc::clone(&gate),
+            parts.host(),
+        );
 
         let metrics = Arc::clone(&router.counters().shared);
         // Start the partition map, and assemble the node. From here on, dropping it stops its
@@ -479,8 +484,10 @@ impl Node {
         };
         let server = peer::Server {
             gate,
-            commands: self.commands.clone(),
-            gossip: self.gossip.handle.clone(),
+            gossip: Some(peer::GossipPort {
+                commands: self.commands.clone(),
+                runtime: self.gossip.handle.clone(),
+            }),
             services: Arc::new(services),
             tasks: self.tasks.clone(),
         };
@@ -858,7 +865,7 @@ fn start_map(
         router: Arc::clone(router),
         peers: Arc::clone(peers),
         views: gossip.views.subscribe(),
-        seeds: gossip.seed_addresses(),
+        seeds: gossip.seeds(),
         directory: journal.map(|journal| Directory {
             coverage: journal.coverage,
             may_be_stale: journal.may_be_stale,

@@ -169,14 +169,17 @@ impl Parts {
 
     /// Creates the gate that decides which peers this node may talk to.
     pub fn peer_gate(&self, config: &Config, tls: Option<Arc<PeerTls>>) -> PeerGate {
+        let seeds = Arc::clone(&self.readiness.seeds);
+        PeerGate::new(seeds, config, mode(config), tls, self.host())
+    }
+
+    pub(super) fn host(&self) -> Arc<NodeHost> {
         let store = self.archive.as_ref().map(|archive| archive.store());
-        let host = NodeHost {
+        Arc::new(NodeHost {
             router: Arc::clone(&self.router),
             readiness: Arc::clone(&self.readiness),
             archive_file: store.map(ArchiveStore::file_id),
-            has_one_seed: config.seeds.len() == 1,
-        };
-        PeerGate::new(config.id.clone(), config, mode(config), tls, Arc::new(host))
+        })
     }
 
     /// Returns an application [`Handle`] that works until `tasks` is stopped.

@@ -12,7 +12,7 @@ use prost::Message as _;
 use ringpost::id::{Generation, NodeId};
 use ringpost_base::tls::crypto_provider;
 use ringpost_cluster::membership::{Exchange, Identity, Record};
-use ringpost_cluster::ring::view::{Member, MemberState, Standing};
+use ringpost_cluster::ring::view::{Member, MemberState};
 use ringpost_map::advertised::Storage;
 use ringpost_net::wire::proto::peer_client::PeerClient;
 use ringpost_net::wire::{GossipCodec, PROTOCOL_VERSION, proto as gossip};
@@ -218,7 +218,6 @@ impl Caller {
             leaving: false,
             restarts: false,
             unstable: None,
-            standing: Standing::FULL,
             state: MemberState::Alive,
         }
     }

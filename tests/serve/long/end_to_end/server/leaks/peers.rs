@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use ringpost::id::{Generation, NodeId};
 use ringpost_cluster::membership::{Exchange, Identity, Record};
-use ringpost_cluster::ring::view::{Member, MemberState, Standing};
+use ringpost_cluster::ring::view::{Member, MemberState};
 use ringpost_map::advertised::Storage;
 use ringpost_net::wire::proto::peer_client::PeerClient;
 use ringpost_net::wire::{PROTOCOL_VERSION, proto};
@@ -51,7 +51,6 @@ fn exchange(peer: &str, url: &str) -> proto::MemberList {
         leaving: false,
         restarts: false,
         unstable: None,
-        standing: Standing::FULL,
         state: MemberState::Alive,
     });
     proto::MemberList {
