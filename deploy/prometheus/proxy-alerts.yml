@@ -7,6 +7,17 @@
 groups:
   - name: ringpost-proxy-ring
     rules:
+      # A wait that a majority can end is over after 15 s. With a longer --failover, raise `for`.
+      - alert: RingpostProxyKeysWaiting
+        expr: ringpost_proxy_awaited_nodes > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Keys on {{ $labels.instance }} are waiting for a node that does not answer"
+          description: "Run `ringpost status` on that node to see for whom. If their machines are gone for good, run `ringpost remove ADDRESS` there for each."
+          runbook_url: docs/operations/proxy.md#alerts
+
       # Every node in the ring should count all the others. Comparing the nodes' ring sizes would
       # miss an even split, so this compares the number of nodes that were in the ring for the whole
       # last minute with the largest ring that each of them saw in that minute. The window hides the
@@ -36,7 +47,7 @@ groups:
           severity: warning
         annotations:
           summary: "Keys in {{ $labels.job }} were open on two instances"
-          description: "A pause or a network partition has ended. The app's state for those keys may have diverged."
+          description: "Two rings have merged. The app's state for those keys may have diverged."
           runbook_url: docs/operations/proxy.md#alerts
 
       - alert: RingpostProxyKeyMismatch

@@ -5,6 +5,23 @@ rule_files: [proxy-alerts.yml, alerts.yml]
 evaluation_interval: 15s
 
 tests:
+  - name: Reports a wait that needs an operator, but not a failover.
+    interval: 15s
+    input_series:
+      - { series: 'ringpost_proxy_awaited_nodes{job="a",instance="n1"}', values: "0x3 1x11 0x8" }
+      - { series: 'ringpost_proxy_awaited_nodes{job="failover",instance="n1"}', values: "0x3 1 1 0x18" }
+    alert_rule_test:
+      - { eval_time: 1m15s, alertname: RingpostProxyKeysWaiting }
+      - eval_time: 2m
+        alertname: RingpostProxyKeysWaiting
+        exp_alerts:
+          - exp_labels: { severity: critical, job: a, instance: n1 }
+            exp_annotations:
+              summary: Keys on n1 are waiting for a node that does not answer
+              description: Run `ringpost status` on that node to see for whom. If their machines are gone for good, run `ringpost remove ADDRESS` there for each.
+              runbook_url: docs/operations/proxy.md#alerts
+      - { eval_time: 4m, alertname: RingpostProxyKeysWaiting }
+
   - name: Detects an even split, although all nodes report the same ring size, until it heals.
     interval: 15s
     input_series:
@@ -182,7 +199,7 @@ tests:
           - exp_labels: { severity: warning, job: a }
             exp_annotations:
               summary: Keys in a were open on two instances
-              description: A pause or a network partition has ended. The app's state for those keys may have diverged.
+              description: Two rings have merged. The app's state for those keys may have diverged.
               runbook_url: docs/operations/proxy.md#alerts
       - { eval_time: 13m, alertname: RingpostProxyKeysSplit }
 
