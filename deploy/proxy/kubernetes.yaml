@@ -70,6 +70,7 @@ kind: Deployment
 metadata:
   name: app
 spec:
+  # Two pods cannot survive the loss of a machine.
   replicas: 3
   strategy:
     rollingUpdate:
@@ -91,6 +92,17 @@ spec:
       enableServiceLinks: false
       # The app has this long to save, less `preStop`. A pod exits as soon as its app has.
       terminationGracePeriodSeconds: 120
+      # If one machine has most of the pods, its loss stops the others too. This is only a
+      # preference, so that a small cluster works. To require it, use DoNotSchedule.
+      topologySpreadConstraints:
+        - topologyKey: kubernetes.io/hostname
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels:
+              app.kubernetes.io/name: app
+          # Spreads each revision by itself, so that a rollout also ends evenly.
+          matchLabelKeys: [pod-template-hash]
       containers:
         - name: app
           # To change the server's command, set `args`. A `command` would replace Ringpost.
@@ -125,14 +137,15 @@ spec:
               containerPort: 7101
             - name: admin
               containerPort: 7201
-          # Gives the app five minutes to answer for the first time. The other probes wait for this.
+          # The other probes wait until the app has first answered. This allows a day, because a node
+          # may be waiting for a silent peer, and a restart would make it forget what it knows.
           startupProbe:
             httpGet:
               path: /readyz
               port: admin
             periodSeconds: 2
             timeoutSeconds: 2
-            failureThreshold: 150
+            failureThreshold: 43200
           readinessProbe:
             httpGet:
               path: /readyz
@@ -141,7 +154,8 @@ spec:
             timeoutSeconds: 2
             failureThreshold: 2
           # Fails once the app has not answered for a minute. It is slow on purpose, because
-          # restarting an app that is merely busy can lose what it has not saved.
+          # restarting an app that is merely busy can lose what it has not saved. It passes while a
+          # fenced node waits to rejoin, which /readyz does not.
           livenessProbe:
             httpGet:
               path: /healthz
