@@ -51,6 +51,9 @@ use self::seeds::{Obstacle, SeedList, Seeds};
 use super::member::{Address, AppState, Link, ProcessId, Profile, Status};
 use super::view::Snapshot;
 
+/// How long a process waits for a silent member to take its goodbye. The others pass it on.
+pub const GOODBYE_TIMEOUT: Duration = Duration::from_millis(1500);
+
 /// Why a member may be removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Proof {
@@ -207,10 +210,12 @@ impl Roster {
     /// Says goodbye. Unless the app `has_let_go` of every key, a sidecar's holds linger.
     pub fn leave(&mut self, now: Duration, has_let_go: bool) {
         if self.is_active(now) {
-            let linger = if has_let_go {
+            let linger = if has_let_go || self.me.linger.is_zero() {
                 Duration::ZERO
             } else {
-                self.me.linger
+                // The app's sockets may stay open until this process has exited, and its clock may
+                // be slow.
+                self.me.linger + 2 * GOODBYE_TIMEOUT
             };
             let goodbye = self.own_removal(linger);
             self.removals.insert(now, goodbye);

@@ -221,6 +221,21 @@ fn a_goodbye_spreads_to_a_member_that_missed_it() {
 }
 
 #[test]
+fn the_holds_of_a_sidecar_in_a_hurry_outlast_its_exit_by_its_delay() {
+    let mut net = Net::serving(2, false);
+    net.with(2, |it, now| {
+        it.me.linger = Duration::from_secs(3);
+        it.leave(now, false);
+    });
+    let is_lingering =
+        |net: &mut Net| net.with(1, |it, _| it.removals.lingering.contains_key(&process(2)));
+    net.run(5);
+    assert!(is_lingering(&mut net));
+    net.run(2);
+    assert!(!is_lingering(&mut net));
+}
+
+#[test]
 fn stateless_nodes_forget_each_other_and_meet_again_without_being_fenced() {
     let mut net = Net::serving(2, true);
     let start = net.now;
