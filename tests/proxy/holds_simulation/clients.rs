@@ -1,52 +1,54 @@
-//! Takes requests to the apps as `src/proxy/forward.rs` and `lease.rs` do.
+//! Takes requests to the apps as `forward.rs` and `lease.rs` in `src/proxy/` do.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use rand::RngExt as _;
-use ringpost_base::id::NodeId;
-use ringpost_cluster::ring::view::PeerId;
 use ringpost_proxy::rules::holds::{Kind, Outcome};
 use ringpost_proxy::rules::lifecycle::GRACE;
+use ringpost_proxy::rules::member::ProcessId;
 use ringpost_proxy::rules::search::Search;
-use ringpost_proxy::rules::target::{Key, Refusal, is_gone};
+use ringpost_proxy::rules::target::{Key, Refusal};
 
 use crate::checker;
-use crate::node::{tend_holds, with_holds};
-use crate::world::{Pid, Traffic, World, ms, secs};
+use crate::holder::{self, with_holds};
+use crate::node::Node;
+use crate::world::{Pid, World, ms, secs};
 
-pub const ROOMS: usize = 32;
+pub type Room = u64;
+pub const ROOMS: Room = 24;
+/// How long a holder waits for the request that follows its acceptance of an offer.
+const FOLLOW_UP_TIMEOUT: Duration = secs(10);
 
-/// Spreads the rooms evenly over the ring. A key starts with its room, for the sake of the trace.
-pub fn key(room: usize) -> Key {
-    Key(room as u64 * (u64::MAX / ROOMS as u64 + 1) + room as u64)
+/// Spreads the rooms evenly over the ring.
+fn key(room: Room) -> Key {
+    Key(room * (u64::MAX / ROOMS))
 }
 
 #[derive(Debug, Clone, Copy)]
 pub struct Request {
-    pub room: usize,
+    pub room: Room,
     pub entry: Pid,
+    pub kind: Kind,
     pub started_at: Duration,
-    /// Whether the entry node was ready at that time.
-    pub was_ready: bool,
     /// When the client hangs up. Until then, it reconnects whenever it is disconnected.
-    ends_at: Duration,
+    pub ends_at: Duration,
+    /// Whether the checker is waiting for it.
+    pub is_probe: bool,
 }
 
 struct Searching {
     request: Request,
     search: Search,
-    /// The process that has the offer, or `None` during a pause.
-    offered_to: Option<PeerId>,
+    is_paused: bool,
 }
 
 /// An accepted offer, which has a share in a hold.
 struct Connection {
     request: Request,
     holder: Pid,
-    has_reached_app: bool,
-    is_closing: bool,
+    outcome: Outcome,
 }
 
 #[derive(Default)]
@@ -57,16 +59,16 @@ pub struct Clients {
 }
 
 impl Clients {
-    /// Returns whether any client that entered at this process is still there.
-    pub fn is_using(&self, pid: Pid) -> bool {
-        let searching = self.searches.values().map(|it| it.request);
-        let connected = self.connections.values().map(|it| it.request);
-        searching.chain(connected).any(|it| it.entry == pid)
+    pub fn is_idle(&self, pid: Pid) -> bool {
+        let is_involved = |it: &Connection| it.request.entry == pid || it.holder == pid;
+        self.searches_at(pid).is_empty() && self.connections(is_involved).is_empty()
     }
 
     fn searches_at(&self, pid: Pid) -> Vec<u64> {
-        let searches = self.searches.iter();
-        let found = searches.filter(|(_, it)| it.request.entry == pid);
+        let found = self
+            .searches
+            .iter()
+            .filter(|(_, it)| it.request.entry == pid);
         found.map(|(id, _)| *id).collect()
     }
 
@@ -82,112 +84,163 @@ pub fn arrive(world: &mut World) {
     let popular = world.rng.random_range(1..=ROOMS);
     let room = world.rng.random_range(0..popular) * 13 % ROOMS;
     let is_long = world.rng.random_ratio(1, 8);
-    let duration = world.up_to(if is_long { secs(120) } else { ms(100) });
-    if let Some(entry) = world.pick(|node| !node.is_stopping()) {
-        connect(world, entry, room, duration);
+    let kind = if is_long {
+        Kind::Stream
+    } else {
+        Kind::Exchange
+    };
+    let ends_at = world.now + world.up_to(if is_long { secs(60) } else { ms(100) });
+    connect(world, room, kind, ends_at);
+}
+
+/// Goes through a load balancer, which picks a ready node.
+fn connect(world: &mut World, room: Room, kind: Kind, ends_at: Duration) {
+    let host = world.pick(|world, host| world.node_on(host).is_some_and(Node::is_ready));
+    if let Some(entry) = host.and_then(|it| world.machines[it].node) {
+        let (started_at, is_probe) = (world.now, false);
+        send(
+            world,
+            Request {
+                room,
+                entry,
+                kind,
+                started_at,
+                ends_at,
+                is_probe,
+            },
+        );
     }
 }
 
-pub fn connect(world: &mut World, entry: Pid, room: usize, duration: Duration) {
-    let node = &world.nodes[entry];
-    let (was_ready, ends_at) = (node.is_ready(), world.now + duration);
-    let search = Search::new(&node.holds.view().me, world.settings.timing.handoff_delay);
-    let request = Request {
-        room,
-        entry,
-        started_at: world.now,
-        was_ready,
-        ends_at,
-    };
-    pause(world, request, search, Duration::ZERO);
+pub fn send(world: &mut World, request: Request) {
+    let me = world.nodes[request.entry].holder.holds.view().me.process;
+    let search = Search::new(me, world.settings.timing().handoff_delay);
+    step(world, request, search, None);
 }
 
-fn pause(world: &mut World, request: Request, search: Search, delay: Duration) {
-    let searching = Searching {
-        request,
-        search,
-        offered_to: None,
-    };
-    let id = world.next_id();
-    world.clients.searches.insert(id, searching);
-    world.after(delay, request.entry, move |world| offer(world, id));
+/// Makes the next offer of a search, unless its time runs out first.
+fn step(world: &mut World, request: Request, search: Search, pause: Option<Duration>) {
+    let left = (request.started_at + search.timeout).saturating_sub(world.now);
+    let (id, is_paused) = (world.next_id(), true);
+    world.clients.searches.insert(
+        id,
+        Searching {
+            request,
+            search,
+            is_paused,
+        },
+    );
+    world.after(left, request.entry, move |world| {
+        if world.clients.searches.remove(&id).is_some() {
+            checker::on_failure(world, request, "it has timed out");
+        }
+    });
+    world.after(pause.unwrap_or_default(), request.entry, move |world| {
+        offer(world, id)
+    });
 }
 
 fn offer(world: &mut World, id: u64) {
-    let searching = world.clients.searches.get_mut(&id);
-    let Some(searching) = searching.filter(|it| it.offered_to.is_none()) else {
+    let Some(searching) = world
+        .clients
+        .searches
+        .get_mut(&id)
+        .filter(|it| it.is_paused)
+    else {
         return;
     };
-    let (request, referrer) = (searching.request, searching.search.referrer.clone());
-    let view = world.nodes[request.entry].holds.view();
-    searching.offered_to = view.member(&searching.search.node).map(PeerId::from);
-    match &searching.offered_to {
-        Some(process) if process.node == view.me => {
-            let verdict = accept(world, request.entry, request, referrer.as_ref());
-            on_verdict(world, id, verdict);
-        }
-        Some(process) if !is_gone(view, process) => {
-            let address = Arc::clone(&view.member(&process.node).expect("a member").peer);
-            let generation = process.generation;
-            let handle = move |world: &mut World, pid: Pid| {
-                // `raw::admit` closes a connection that was meant for another process.
-                if world.nodes[pid].holds.view().me().map(|me| me.generation) != Some(generation) {
-                    return Err(Refusal::NotNow(String::new()));
-                }
-                accept(world, pid, request, referrer.as_ref())
-            };
-            world.call(
-                Traffic::Calls,
-                (request.entry, &address),
-                secs(30),
-                handle,
-                move |world, verdict| {
-                    on_verdict(
-                        world,
-                        id,
-                        verdict.unwrap_or(Err(Refusal::NotNow(String::new()))),
-                    );
-                },
-            );
-        }
-        _ => on_verdict(world, id, Err(Refusal::NotNow(String::new()))),
+    searching.is_paused = false;
+    let (request, node, referrer) = (
+        searching.request,
+        searching.search.node,
+        searching.search.referrer,
+    );
+    let holder = &world.nodes[request.entry].holder;
+    let (view, awaits_exit) = (holder.holds.view(), holder.holds.awaits_exit());
+    let verdict = if holder.is_closed && request.kind == Kind::Stream {
+        Err(Refusal::Final("it is stopping".into()))
+    } else if node == view.me.process {
+        accept(world, request.entry, request, referrer).map_err(|refusal| match refusal {
+            Refusal::Releasing(_) if awaits_exit => Refusal::Final("it keeps the key".into()),
+            refusal => refusal,
+        })
+    } else if view.is_unreachable(node) {
+        Err(unreachable(view.member(node).is_some()))
+    } else {
+        let handle = move |world: &mut World, pid| accept(world, pid, request, referrer);
+        return holder::call(
+            world,
+            (request.entry, node),
+            secs(60),
+            handle,
+            move |world, it| {
+                on_verdict(world, id, it.unwrap_or_else(|| Err(unreachable(false))));
+            },
+        );
+    };
+    on_verdict(world, id, verdict);
+}
+
+fn unreachable(is_member: bool) -> Refusal {
+    if is_member {
+        Refusal::Final("it does not answer heartbeats".into())
+    } else {
+        Refusal::NotNow("it is down".into())
     }
+}
+
+/// Returns whether a node can pass bytes to its app.
+fn reaches_app(world: &World, pid: Pid) -> bool {
+    let node = &world.nodes[pid];
+    let machine = &world.machines[node.host];
+    node.lease_end()
+        .is_none_or(|end| machine.clock(world.now) < end)
+        && machine
+            .app
+            .as_ref()
+            .is_some_and(|it| it.is_listening(world.now))
 }
 
 fn accept(
     world: &mut World,
     pid: Pid,
     request: Request,
-    referrer: Option<&NodeId>,
+    referrer: Option<ProcessId>,
 ) -> Result<u64, Refusal> {
-    let key = key(request.room);
-    let mut verdict = with_holds(world, pid, |holds, now| {
-        holds.accept(now, key, referrer, Kind::Stream)
+    let (key, kind, outcome) = (key(request.room), request.kind, Outcome::Unseen);
+    let verdict = with_holds(world, pid, |holds, now| {
+        holds.accept(now, key, referrer, kind)
     });
+    world.log(
+        world.nodes[pid].host,
+        format_args!("room {}: {verdict:?}", request.room),
+    );
     if matches!(verdict, Err(Refusal::NotNow(_))) {
-        tend_holds(world, pid);
-    } else if verdict.is_ok() && world.now < world.nodes[pid].refuses_until {
-        with_holds(world, pid, |holds, now| {
-            holds.finish(now, key, Kind::Stream, Outcome::Unseen)
-        });
-        verdict = Err(Refusal::NotNow(String::new()));
+        holder::tend(world, pid);
     }
-    let text = format_args!("offer from pid {}: {verdict:?}", request.entry);
-    world.log(pid, Some(request.room), text);
     verdict?;
-    checker::on_accept(world, pid, request.room);
-    let connection = Connection {
-        request,
-        holder: pid,
-        has_reached_app: false,
-        is_closing: false,
-    };
+    if !reaches_app(world, pid) {
+        with_holds(world, pid, |holds, now| {
+            holds.finish(now, key, kind, outcome)
+        });
+        return Err(Refusal::NotNow("it cannot connect to its app".into()));
+    }
     let id = world.next_id();
-    world.clients.connections.insert(id, connection);
-    // The entry node may have given up, or be cut off.
-    world.after(secs(20), pid, move |world| {
-        let connection = world.clients.connections.get(&id);
-        if connection.is_some_and(|it| !it.has_reached_app) {
+    world.clients.connections.insert(
+        id,
+        Connection {
+            request,
+            holder: pid,
+            outcome,
+        },
+    );
+    world.after(FOLLOW_UP_TIMEOUT, pid, move |world| {
+        if world
+            .clients
+            .connections
+            .get(&id)
+            .is_some_and(|it| it.outcome == outcome)
+        {
             end(world, id);
         }
     });
@@ -195,145 +248,133 @@ fn accept(
 }
 
 fn on_verdict(world: &mut World, id: u64, verdict: Result<u64, Refusal>) {
-    let searching = world.clients.searches.remove(&id);
-    match (searching, verdict) {
+    match (world.clients.searches.remove(&id), verdict) {
+        (Some(it), Err(Refusal::Final(why))) => checker::on_failure(world, it.request, &why),
         (Some(mut it), Err(refusal)) => {
-            let delay = it.search.advance(&refusal, world.rng.random());
-            pause(world, it.request, it.search, delay.unwrap_or_default());
+            let pause = it.search.advance(&refusal, world.rng.random());
+            step(world, it.request, it.search, pause);
         }
         (None, Err(_)) => {}
         (searching, Ok(id)) => {
-            let Some(connection) = world.clients.connections.get(&id) else {
-                return;
-            };
-            let link = (connection.request.entry, connection.holder);
-            let follow_up = if searching.is_some() { reach_app } else { end };
-            world.send(Traffic::Calls, link, move |world| follow_up(world, id));
+            if let Some(holder) = world.clients.connections.get(&id).map(|it| it.holder) {
+                let follow_up = if searching.is_some() { reach_app } else { end };
+                let latency = world.up_to(world.settings.latency_max);
+                world.after(latency, holder, move |world| follow_up(world, id));
+            }
         }
     }
 }
 
 fn reach_app(world: &mut World, id: u64) {
-    let Some(connection) = world.clients.connections.get_mut(&id) else {
+    let Some(&Connection {
+        request, holder, ..
+    }) = world.clients.connections.get(&id)
+    else {
         return;
     };
-    connection.has_reached_app = true;
-    let (request, holder) = (connection.request, connection.holder);
-    checker::on_open(world, holder, request.room);
-    let duration = request.ends_at.saturating_sub(world.now).max(ms(1));
+    if !reaches_app(world, holder) {
+        return end(world, id);
+    }
+    let host = world.nodes[holder].host;
+    checker::on_served(world, host, request);
+    world.machines[host]
+        .app
+        .as_mut()
+        .expect("it listens")
+        .open(request.room);
+    world
+        .clients
+        .connections
+        .get_mut(&id)
+        .expect("it is open")
+        .outcome = Outcome::Served;
+    let duration = request.ends_at.saturating_sub(world.now) + ms(1);
     world.after(duration, holder, move |world| end(world, id));
 }
 
 /// Ends the app's side of a connection.
 fn end(world: &mut World, id: u64) {
-    let Some(connection) = world.clients.connections.remove(&id) else {
+    let Some(Connection {
+        request,
+        holder,
+        outcome,
+    }) = world.clients.connections.remove(&id)
+    else {
         return;
     };
-    let (request, holder) = (connection.request, connection.holder);
-    let (key, was_used) = (key(request.room), connection.has_reached_app);
-    let outcome = if was_used {
-        Outcome::Served
-    } else {
-        Outcome::Unseen
-    };
+    let Request {
+        room,
+        kind,
+        ends_at,
+        ..
+    } = request;
     with_holds(world, holder, |holds, now| {
-        holds.finish(now, key, Kind::Stream, outcome)
+        holds.finish(now, key(room), kind, outcome)
     });
-    if was_used {
-        checker::on_close(world, holder, request.room);
+    let app = &mut world.machines[world.nodes[holder].host].app;
+    if let Some(app) = app.as_mut().filter(|_| outcome == Outcome::Served) {
+        app.close(world.now, room);
     }
-    let remaining = request.ends_at.saturating_sub(world.now);
-    if !remaining.is_zero()
-        && let Some(entry) = world.pick(|node| !node.is_stopping())
-    {
-        connect(world, entry, request.room, remaining);
+    if world.now < ends_at && kind == Kind::Stream {
+        world.after(ms(50), None, move |world| {
+            connect(world, room, kind, ends_at)
+        });
     }
 }
 
-/// Closes connections. Most close at once, but some take their whole grace period.
-fn close(world: &mut World, ids: Vec<u64>) {
-    for id in ids {
-        let is_slow = world.rng.random_ratio(1, 6);
-        let delay = world.up_to(if is_slow { GRACE } else { ms(20) });
-        let connection = world.clients.connections.get_mut(&id).expect("open");
-        if !std::mem::replace(&mut connection.is_closing, true) {
-            let holder = connection.holder;
-            world.after(delay, holder, move |world| end(world, id));
-        }
+/// Closes connections gracefully. Most close at once, but some take their whole grace period. An
+/// offer that has been accepted still gets its request.
+fn close(world: &mut World, is_affected: impl Fn(&Connection) -> bool) {
+    for id in world.clients.connections(is_affected) {
+        let connection = &world.clients.connections[&id];
+        let (holder, is_open) = (connection.holder, connection.outcome == Outcome::Served);
+        let delay = if is_open {
+            world.up_to_one_of(&[20, 20, 20, 5000])
+        } else {
+            GRACE
+        };
+        world.after(delay, holder, move |world| end(world, id));
     }
 }
 
 pub fn on_release(world: &mut World, pid: Pid, released: Key) {
-    let room = (0..ROOMS)
-        .find(|&room| key(room) == released)
-        .expect("a room");
-    checker::on_release(world, pid, room);
-    let is_affected = |it: &Connection| it.holder == pid && it.request.room == room;
-    close(world, world.clients.connections(is_affected));
+    close(world, |it| {
+        it.holder == pid && key(it.request.room) == released
+    });
 }
 
-pub fn on_view(world: &mut World, pid: Pid, is_new_ring: bool) {
-    let view = Arc::clone(world.nodes[pid].holds.view());
+pub fn on_view(world: &mut World, pid: Pid) {
+    let view = Arc::clone(world.nodes[pid].holder.holds.view());
     for id in world.clients.searches_at(pid) {
-        let searching = world.clients.searches.get_mut(&id).expect("listed");
-        match &searching.offered_to {
-            Some(it) if is_gone(&view, it) => {
-                on_verdict(world, id, Err(Refusal::NotNow(String::new())));
-            }
-            None if is_new_ring => {
-                searching.search.on_view_change();
-                offer(world, id);
-            }
-            _ => {}
-        }
-    }
-    let is_forwarded = |it: &Connection| it.request.entry == pid && it.holder != pid;
-    for id in world.clients.connections(is_forwarded) {
-        let Connection {
-            request, holder, ..
-        } = world.clients.connections[&id];
-        let process = PeerId::from(&**world.nodes[holder].membership.identity());
-        let is_lost = is_gone(&view, &process);
-        if is_lost {
-            checker::on_holder_lost(world, request, holder);
-        }
-        if is_lost || world.nodes[pid].is_closed {
-            close(world, vec![id]);
+        let it = world.clients.searches.get_mut(&id).expect("it is listed");
+        let node = it.search.node;
+        if it.is_paused {
+            it.search.on_view_change();
+            offer(world, id);
+        } else if view.is_unreachable(node) {
+            on_verdict(world, id, Err(unreachable(view.member(node).is_some())));
         }
     }
 }
 
-pub fn expire_searches(world: &mut World, pid: Pid) {
+pub fn on_close(world: &mut World, pid: Pid) {
+    close(world, |it| it.request.entry == pid && it.holder != pid);
+}
+
+pub fn stop_routing(world: &mut World, pid: Pid) {
     for id in world.clients.searches_at(pid) {
-        let Searching {
-            request, search, ..
-        } = &world.clients.searches[&id];
-        // A stopping node sends its clients elsewhere.
-        let is_stopping = world.nodes[pid].is_closed;
-        let mut timeout = search.timeout;
-        if is_stopping {
-            timeout = timeout.min(GRACE + world.settings.timing.handoff_delay);
-        }
-        let request = *request;
-        if world.now >= request.started_at + timeout {
-            world.clients.searches.remove(&id);
-            if !is_stopping {
-                checker::on_timeout(world, request);
-            }
-        }
+        let searching = world.clients.searches.remove(&id).expect("it is listed");
+        checker::on_failure(world, searching.request, "it is stopping");
     }
 }
 
 pub fn on_exit(world: &mut World, pid: Pid) {
-    let searches = &mut world.clients.searches;
-    searches.retain(|_, it| it.request.entry != pid);
-    drop_connections(world, pid);
-    let is_orphan = |it: &Connection| it.request.entry == pid;
-    close(world, world.clients.connections(is_orphan));
+    stop_routing(world, pid);
+    on_app_exit(world, pid);
+    on_close(world, pid);
 }
 
-/// Ends all connections of a process's app, as its crash does.
-pub fn drop_connections(world: &mut World, pid: Pid) {
+pub fn on_app_exit(world: &mut World, pid: Pid) {
     for id in world.clients.connections(|it| it.holder == pid) {
         end(world, id);
     }
