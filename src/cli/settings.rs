@@ -228,7 +228,9 @@ impl Settings {
             let is_from_kubernetes = key
                 .split('_')
                 .any(|word| matches!(word, "port" | "service"));
-            if is_from_kubernetes || known.contains(&key) {
+            // A sidecar may share its environment with its app.
+            let is_for_the_app = key == "handoff_secret";
+            if is_from_kubernetes || is_for_the_app || known.contains(&key) {
                 return None;
             }
             let advice = nearest(&key, &known).map_or_else(

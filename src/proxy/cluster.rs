@@ -20,7 +20,7 @@ use crate::rules::holds::{Ask, Holds};
 use crate::rules::member::ProcessId;
 use crate::rules::view::{Snapshot, View};
 use crate::traffic::Traffic;
-use crate::wire::MODE;
+use crate::wire::{MODE, encode};
 
 /// How often to release the keys that are due to move.
 const HOLDS_TICK: Duration = Duration::from_millis(250);
@@ -99,6 +99,7 @@ impl Cluster {
             let count = u32::try_from(view.members.len()).unwrap_or(u32::MAX);
             self.views.send_replace(view);
             self.holder.has_questions.notify_one();
+            self.holder.has_steps.notify_one();
             if has_new_ring {
                 sleep(RING_PAUSE_PER_MEMBER * count).await;
             }
@@ -114,6 +115,7 @@ impl Cluster {
                 (keys, asks, Arc::clone(holds.view()), retry_in)
             });
             if keys > 0 {
+                self.holder.has_steps.notify_one();
                 info!(node = %self.me, keys, "moving keys to their owners");
             }
             for ask in asks {
@@ -130,7 +132,7 @@ impl Cluster {
         let (node, peer) = (&self.me, &member.name);
         let answer = timeout(
             ASK_TIMEOUT,
-            peers.exchange(member, &Call::Ask, &ask.question),
+            peers.exchange(member, &Call::Ask, encode(&ask.question)),
         )
         .await;
         let answer = answer.unwrap_or_else(|elapsed| Err(elapsed.into()));

@@ -44,7 +44,7 @@ pub struct ProxySettings {
 
     /// Path that your app answers with 2xx or 3xx while it is healthy. Default: none (any response
     /// to any request will do)
-    #[arg(long, env = "RINGPOST_HEALTH_PATH", value_name = "PATH", value_parser = health_path)]
+    #[arg(long, env = "RINGPOST_HEALTH_PATH", value_name = "PATH", value_parser = path)]
     health_path: Option<Uri>,
 
     /// Pass WebSockets that have no key to the local app, rather than reject them. Default: false
@@ -59,6 +59,18 @@ pub struct ProxySettings {
     #[arg(long, env = "RINGPOST_DRAIN_TIMEOUT", value_name = "TIME", value_parser = duration,
           default_value = "0s", hide_default_value = true)]
     drain_timeout: Duration,
+
+    /// Path at which your app lets go of a key on DELETE, and takes a key's state on PUT. Keys then
+    /// move without a delay, and with their state. Default: none
+    #[arg(long, env = "RINGPOST_HANDOFF_PATH", value_name = "PATH", value_parser = path,
+          help_heading = MOVING)]
+    handoff_path: Option<Uri>,
+
+    /// File with the secret that those calls carry, which the app has in RINGPOST_HANDOFF_SECRET. A
+    /// sidecar needs it. Default: a random one for the command
+    #[allow(clippy::doc_markdown, reason = "help text")]
+    #[arg(long, env = "RINGPOST_HANDOFF_SECRET_FILE", value_name = "FILE", help_heading = MOVING)]
+    handoff_secret_file: Option<PathBuf>,
 
     /// Declares that your app saves and unloads a key within this time of its last connection. A
     /// stopping node waits this long before it sends SIGTERM. Default: not declared, and 3s
@@ -203,9 +215,9 @@ fn upstream(text: &str) -> Result<AppAddress, &'static str> {
     }
 }
 
-fn health_path(text: &str) -> Result<Uri, &'static str> {
+fn path(text: &str) -> Result<Uri, &'static str> {
     let path = text.parse().ok().filter(|_| text.starts_with('/'));
-    path.ok_or("it must be a path, such as /healthz")
+    path.ok_or("it must be a path, such as /healthz or /handoff")
 }
 
 /// The configuration of a proxy node.
@@ -216,6 +228,8 @@ pub struct ProxyConfig {
     pub upstream: Option<AppAddress>,
     pub keys: Vec<KeySource>,
     pub health_path: Option<Uri>,
+    pub handoff_path: Option<Uri>,
+    pub handoff_secret_file: Option<PathBuf>,
     pub allows_keyless: bool,
     pub drain_timeout: Duration,
     pub timing: Timing,
@@ -225,6 +239,32 @@ pub struct ProxyConfig {
     /// The value of `--id`. [`Self::node_id`] returns the ID that the node uses.
     id: Option<NodeId>,
     pub node: NodeConfig,
+}
+
+impl ProxySettings {
+    fn check_handoff_path(&self) -> Result<(), ConfigError> {
+        let is_sidecar = self.command.is_empty() && !self.witness;
+        match (&self.handoff_path, &self.handoff_secret_file) {
+            (Some(path), _) if self.stateless => {
+                let reason = "a --stateless app has nothing to hand off; set only one of the two";
+                Err(ConfigError::new("handoff-path", path, reason))
+            }
+            (Some(path), None) if is_sidecar => {
+                let reason = "a sidecar needs --handoff-secret-file, with the secret that its app \
+                              has in RINGPOST_HANDOFF_SECRET";
+                Err(ConfigError::new("handoff-path", path, reason))
+            }
+            (None, Some(file)) => {
+                let reason = "it is only used with --handoff-path";
+                Err(ConfigError::new(
+                    "handoff-secret-file",
+                    file.display(),
+                    reason,
+                ))
+            }
+            _ => Ok(()),
+        }
+    }
 }
 
 impl TryFrom<ProxySettings> for ProxyConfig {
@@ -261,9 +301,14 @@ impl TryFrom<ProxySettings> for ProxyConfig {
             }
             Some(_) => {}
         }
-        if let Some(period) = rebalance.filter(|_| !is_declared && !args.witness) {
+        args.check_handoff_path()?;
+        // A witness may share the settings of the other nodes.
+        let handoff_path = args.handoff_path.filter(|_| !args.witness);
+        let may_rebalance = is_declared || handoff_path.is_some() || args.witness;
+        if let Some(period) = rebalance.filter(|_| !may_rebalance) {
             let reason = format!(
-                "keys can move between running apps only if you describe the app with {CHOICES}"
+                "keys can move between running apps only if the app has a --handoff-path, or you \
+                 describe it with {CHOICES}"
             );
             return Err(ConfigError::new("rebalance", duration_text(period), reason));
         }
@@ -280,11 +325,14 @@ impl TryFrom<ProxySettings> for ProxyConfig {
                 handoff_delay: args.handoff_delay.unwrap_or(delay),
                 rebalance,
                 awaits_exit: !args.command.is_empty() && !args.stateless,
+                has_handoff_path: handoff_path.is_some(),
             },
             command: args.command,
             upstream: args.upstream,
             keys: args.key.into_iter().flat_map(|sources| sources.0).collect(),
             health_path: args.health_path,
+            handoff_path,
+            handoff_secret_file: args.handoff_secret_file,
             allows_keyless: args.allow_keyless || args.stateless,
             drain_timeout: args.drain_timeout,
             failover: args.failover,
@@ -304,6 +352,7 @@ impl ProxyConfig {
     pub(crate) fn plan(&self) -> Plan {
         Plan {
             runs_app: self.runs_app(),
+            has_handoff_path: self.timing.has_handoff_path,
             drain_timeout: self.drain_timeout,
             failover: self.failover,
         }

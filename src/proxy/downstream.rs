@@ -35,6 +35,7 @@ use crate::forward::{Forwarder, Reply};
 use crate::rules::headers::{
     CLOSE, EventSource, KEY, encode_key, wants_event_stream, wants_websocket,
 };
+use crate::rules::holds::handoff::KEY_BYTES_MAX;
 use crate::rules::lifecycle::GRACE;
 use crate::rules::reuse::{Origin, Usage};
 use crate::rules::target::Key;
@@ -79,6 +80,9 @@ impl Exchange<'_> {
         key: Option<&[u8]>,
         origin: Origin,
     ) -> Result<Reply, Error> {
+        if node.handoff.is_some() && key.is_some_and(|key| key.len() > KEY_BYTES_MAX) {
+            return Err(Error::KeyTooLong);
+        }
         self.summary.key = key.map(encode_key);
         head.headers
             .extend(self.summary.key.clone().map(|it| (KEY, it)));

@@ -90,6 +90,10 @@ impl Driver {
                     info!(node = %node.cluster.me, keys = node.cluster.holder.count(), "stopping: left the ring");
                     node.membership.with(|roster, _| roster.drain());
                 }
+                Some(Action::HandOffAll) => {
+                    node.cluster.holder.with(|holds, _| holds.hand_off_all());
+                    node.cluster.holder.has_steps.notify_one();
+                }
                 Some(Action::Close) => self.close(),
                 Some(Action::Goodbye { has_let_go }) => {
                     node.membership
@@ -128,9 +132,14 @@ impl Driver {
 
     fn load(&self) -> Load {
         let (cluster, delay) = (&self.node.cluster, self.node.config.timing.handoff_delay);
-        let is_keyless_settled = cluster.traffic.is_keyless_settled(delay);
+        // An app that has let go of every key has nothing left to save.
+        let has_let_go = self.node.handoff.is_some() && cluster.holder.count() == 0;
+        let is_keyless_settled = cluster
+            .traffic
+            .is_keyless_settled(delay * u32::from(!has_let_go));
         cluster.holder.with(|holds, now| Load {
             has_busy_keys: holds.has_busy_keys(),
+            is_handing_off: holds.is_handing_off(),
             is_settled: holds.is_settled(now) && is_keyless_settled,
             is_idle: cluster.traffic.all.is_empty(),
         })
@@ -138,8 +147,14 @@ impl Driver {
 
     async fn start_app(&mut self) -> Result<Tended, CommandError> {
         self.reserved_port = None;
-        let Forwarder { config, app, .. } = &*self.node;
-        let process = AppProcess::start(config, app, self.admin).await?;
+        let Forwarder {
+            config,
+            app,
+            handoff,
+            ..
+        } = &*self.node;
+        let secret = handoff.as_ref().map(|it| it.secret.as_str());
+        let process = AppProcess::start(config, app, self.admin, secret).await?;
         info!(node = %self.node.cluster.me, app = %app.address, pid = process.family().command,
             "started the app, and waiting for it to answer");
         self.check_app();
@@ -155,11 +170,8 @@ impl Driver {
     fn check_app(&self) {
         let node = Arc::clone(&self.node);
         let checking = async move {
-            let (cluster, config) = (&node.cluster, &node.config);
             let announce = |state| node.membership.with(|roster, _| roster.set_app(state));
-            node.health
-                .watch(&cluster.me, config, &node.app, &cluster.holder, announce)
-                .await;
+            node.health.watch(&node, announce).await;
         };
         let (_guard, stop) = (self.control.enter(), self.stop_checking.clone());
         self.node
@@ -173,6 +185,11 @@ impl Driver {
         self.stop_checking.cancel();
         let _ = cluster.traffic.closed_at.set(Instant::now());
         cluster.holder.with(|holds, _| holds.close());
+        let keys = cluster.holder.count();
+        if self.node.handoff.is_some() && keys > 0 {
+            warn!(node = %cluster.me, keys,
+                "stopping: keys were not handed off, and keep only what the app saves");
+        }
         info!(node = %cluster.me, "stopping: closing all connections");
     }
 

@@ -12,6 +12,7 @@ use ringpost_base::id::NodeId;
 use ringpost_base::limits::admission::Limit;
 
 use crate::rules::headers::{EVENT_STREAM, EventSource};
+use crate::rules::holds::handoff::KEY_BYTES_MAX;
 use crate::rules::roster::DismissError;
 
 /// The body of a request or response: either streamed from the previous hop, or our own.
@@ -27,6 +28,8 @@ pub enum Error {
     /// It would open its room on whichever instance it arrived at. The field is `--key`.
     #[error("the WebSocket has no key at {0} (--key); if it needs none, set --allow-keyless")]
     Keyless(String),
+    #[error("the key has more than {KEY_BYTES_MAX} bytes")]
+    KeyTooLong,
     #[error("the request's body is malformed or incomplete; the app may have seen its start")]
     BadBody,
     #[error("the request's head exceeds --max-header-bytes, or has too many lines")]
@@ -105,7 +108,9 @@ impl From<Limit> for Error {
 impl Error {
     pub fn status(&self) -> StatusCode {
         match self {
-            Self::BadRequest(_) | Self::Keyless(_) | Self::BadBody => StatusCode::BAD_REQUEST,
+            Self::BadRequest(_) | Self::Keyless(_) | Self::KeyTooLong | Self::BadBody => {
+                StatusCode::BAD_REQUEST
+            }
             Self::HeadTooLarge => StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
             Self::Unauthorized => StatusCode::UNAUTHORIZED,
             Self::Forbidden(_) => StatusCode::FORBIDDEN,

@@ -30,6 +30,8 @@ use crate::cluster::Cluster;
 use crate::config::ProxyConfig;
 use crate::error::{Body, Cause, Error, full, owning, with_sources};
 use crate::error_log::{ErrorLog, Summary};
+use crate::handoff::Allowance;
+use crate::handoff::route::HandoffRoute;
 use crate::health::AppHealth;
 use crate::holder::Hold;
 use crate::lease::{Destination, Lease};
@@ -60,6 +62,9 @@ pub struct Forwarder {
     pub lifecycle: Mutex<Lifecycle>,
     pub app: App,
     pub health: AppHealth,
+    pub handoff: Option<HandoffRoute>,
+    /// The room for states from other nodes.
+    pub arriving: Allowance,
     pub peers: Arc<Peers>,
     pub capacity: Arc<Capacity>,
     pub errors: ErrorLog,
@@ -325,6 +330,14 @@ impl Forwarder {
         summary: &Summary,
         reset: &CancellationToken,
     ) -> Result<Reply, Error> {
+        if self.handoff.is_some()
+            && let (Destination::Held(hold), Some(name)) = (&route.lease.destination, &summary.key)
+            && !hold.set_name(name.as_bytes())
+        {
+            return Err(Error::BadRequest(
+                "another key with the same hash is in use",
+            ));
+        }
         // Unless the app says otherwise, it may have loaded the key.
         route.lease.record(Outcome::Served);
         let (lease, counts) = (&route.lease, &self.cluster.metrics.counts);

@@ -19,7 +19,7 @@ use tracing::{info, warn};
 use crate::app::App;
 use crate::config::{AppAddress, ProxyConfig};
 use crate::error::{full, with_sources};
-use crate::holder::Holder;
+use crate::forward::Forwarder;
 use crate::rules::health::{Health, LEAVE_AFTER, Refusals};
 use crate::rules::member::AppState;
 use crate::socket::is_exhaustion;
@@ -110,14 +110,16 @@ impl AppHealth {
     }
 
     /// Checks the app, and passes each new state to `announce`. Never returns.
-    pub async fn watch(
-        &self,
-        node: &NodeId,
-        config: &ProxyConfig,
-        app: &App,
-        holder: &Holder,
-        announce: impl Fn(AppState),
-    ) {
+    pub async fn watch(&self, forwarder: &Forwarder, announce: impl Fn(AppState)) {
+        let Forwarder {
+            config,
+            app,
+            cluster,
+            handoff,
+            ..
+        } = forwarder;
+        let (node, holder) = (&cluster.me, &cluster.holder);
+        let mut unverified = handoff.as_ref();
         let (origin, mut announced) = (Instant::now(), None);
         locked(&self.findings).answered_at = Some(origin);
         let (mut health, mut refusals) = (Health::default(), Refusals::default());
@@ -135,6 +137,16 @@ impl AppHealth {
                 }
             }
             let was_refused = error.as_ref().is_some_and(|error| app.has_refused(error));
+            let is_listening = error.is_none();
+            if let Some(route) = unverified.filter(|_| is_listening) {
+                let verifying = timeout(LEAVE_AFTER, route.verify(app)).await;
+                let late = |_| Err(io::Error::other("--handoff-path gives no response"));
+                error = verifying.unwrap_or_else(late).err();
+                unverified = unverified.filter(|_| error.is_some());
+            } else if was_refused {
+                // A sidecar's app may come back as another version.
+                unverified = handoff.as_ref();
+            }
             // A command may close its port while it saves, and only its exit counts.
             if refusals.record(was_refused, origin.elapsed()) && !config.runs_app() {
                 let keys = holder.with(|holds, _| holds.release_all());
@@ -144,7 +156,7 @@ impl AppHealth {
             }
             let state = match health.record(error.is_none(), started, origin.elapsed()) {
                 // Whoever runs a sidecar's app may be waiting for the sidecar to be ready.
-                AppState::Starting if !config.runs_app() => AppState::Down,
+                AppState::Starting if !config.runs_app() && handoff.is_none() => AppState::Down,
                 state => state,
             };
             let reason = error.map(|error| with_sources(&error));
@@ -155,7 +167,11 @@ impl AppHealth {
             }
             let is_starting = config.runs_app() && matches!(health, Health::Starting);
             let (app, reason) = (&app.address, reason.as_deref());
-            if is_starting && started >= START_WARNING_DELAY && start_log.allow().is_some() {
+            if is_listening && unverified.is_some() {
+                if start_log.allow().is_some() {
+                    warn!(%node, %app, reason, "the app gets no keys until its handoff route works");
+                }
+            } else if is_starting && started >= START_WARNING_DELAY && start_log.allow().is_some() {
                 warn!(%node, %app, reason,
                     "still waiting for the app: it must listen on $PORT, or at the address that \
                      --upstream names");

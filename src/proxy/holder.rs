@@ -4,13 +4,14 @@
 //! each other.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use ringpost_base::util::lock::locked;
 use tokio::sync::{Notify, SetOnce};
 use tokio::time::Instant;
 
+use crate::rules::holds::handoff::{KeyState, Name};
 use crate::rules::holds::{Holds, Kind, Outcome};
 use crate::rules::member::ProcessId;
 use crate::rules::target::{Key, Refusal};
@@ -20,6 +21,10 @@ pub struct Holder {
     origin: Instant,
     /// Notified when a question may have become due.
     pub has_questions: Notify,
+    /// Notified when a handoff may have something to do.
+    pub has_steps: Notify,
+    /// Wakes the offers that are waiting for the app.
+    pub has_verdicts: Notify,
 }
 
 struct State {
@@ -44,6 +49,8 @@ impl Holder {
             state: Mutex::new(State { holds, releases }),
             origin: Instant::now(),
             has_questions: Notify::new(),
+            has_steps: Notify::new(),
+            has_verdicts: Notify::new(),
         })
     }
 
@@ -88,6 +95,15 @@ impl Holder {
         }
     }
 
+    /// See [`Holds::take_states`]. It works after a panic too.
+    pub fn take_states(&self) -> Vec<(Name, KeyState)> {
+        let state = self.state.lock();
+        state
+            .unwrap_or_else(PoisonError::into_inner)
+            .holds
+            .take_states()
+    }
+
     pub fn count(&self) -> usize {
         self.with(|holds, _| holds.count())
     }
@@ -102,6 +118,13 @@ pub struct Hold {
     pub outcome: Outcome,
 }
 
+impl Hold {
+    /// See [`Holds::set_name`].
+    pub fn set_name(&self, name: &[u8]) -> bool {
+        locked(&self.holder.state).holds.set_name(self.key, name)
+    }
+}
+
 impl Drop for Hold {
     fn drop(&mut self) {
         // A poisoned lock has already stopped the node.
@@ -111,6 +134,9 @@ impl Drop for Hold {
         let now = self.holder.origin.elapsed();
         if state.holds.finish(now, self.key, self.kind, self.outcome) {
             state.releases.remove(&self.key);
+            if self.released_at.initialized() {
+                self.holder.has_steps.notify_one();
+            }
         }
         state.signal_releases();
     }

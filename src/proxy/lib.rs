@@ -19,7 +19,7 @@
 //! 1. [`rules`] makes every decision, without I/O. Start with [`rules::view`], which is the ring,
 //!    [`rules::holds`] and [`rules::roster`].
 //! 2. `membership` runs the roster over its `lines`, and `cluster` passes each view of it to the
-//!    `holder`. `health` checks the app.
+//!    `holder`. `health` checks the app, and `handoff` asks it to let go of keys.
 //! 3. `ports` accepts requests from clients, from the app, and from other nodes.
 //! 4. `forward` takes a request to its target. It arrives on a `downstream` connection, and leaves
 //!    on an `upstream` one, to the `app` or to one of the `peers`. A `lease` says for how long, and
@@ -48,6 +48,7 @@ mod driver;
 mod error;
 mod error_log;
 mod forward;
+mod handoff;
 mod health;
 mod holder;
 mod lease;

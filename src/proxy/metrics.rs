@@ -16,7 +16,11 @@ readings! {
         counter keyless_upgrades: Counter,
         /// Total number of WebSockets that this node closed, because of a move or a stop.
         counter moved: Counter,
-        /// Total number of keys that this node, as their owner, found on two instances.
+        /// Total number of times that this node's app did not let go of a key when asked.
+        counter handoffs_refused: Counter,
+        /// Total number of times that a key stayed on this node, because no other app took its state.
+        counter handoffs_declined: Counter,
+        /// Total number of keys that this node found on two instances.
         counter split_keys: Counter,
         /// Total number of requests that no app has seen, and that this node answered with 503.
         counter unavailable: Counter,
@@ -42,6 +46,8 @@ readings! {
         gauge proxy_awaited_nodes: usize,
         /// Number of keys that this node holds, including idle ones.
         gauge proxy_holds: usize,
+        /// Number of keys whose state is in this node's memory, because no app takes it.
+        gauge proxy_stranded_keys: usize,
         /// Total number of idle keys that this node forgot, because it held a million.
         counter proxy_dropped_holds: u64,
         /// Total number of log lines dropped because standard error was blocked or closed.
@@ -54,6 +60,7 @@ readings! {
 pub struct Metrics {
     pub counts: ProxyCounts,
     pub request_durations: Histogram,
+    pub handoff_durations: Histogram,
     /// The open connections on the client port.
     pub client_connections: Gauge,
 }
@@ -75,6 +82,12 @@ impl Metrics {
             "Time in seconds from the head of a request to that of its response, at the node that it \
              arrived at. Includes any wait for a handoff.",
             &[(&[], &self.request_durations)],
+        );
+        all.histogram(
+            "ringpost_proxy_handoff_seconds",
+            "Time in seconds from closing a key until its app had let go of it, and the next app had \
+             taken any state.",
+            &[(&[], &self.handoff_durations)],
         );
         all.gauges(
             "ringpost_proxy_key_info",

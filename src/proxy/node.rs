@@ -36,6 +36,8 @@ use crate::config::{AppAddress, ProxyConfig};
 use crate::driver::Driver;
 use crate::error_log::ErrorLog;
 use crate::forward::Forwarder;
+use crate::handoff::route::HandoffRoute;
+use crate::handoff::{self, Allowance};
 use crate::health::AppHealth;
 use crate::membership::Membership;
 use crate::peers::Peers;
@@ -87,6 +89,7 @@ impl ProxyNode {
     pub fn check(config: &ProxyConfig) -> Result<NodeId, ConfigError> {
         config.check()?;
         config.check_peer_address()?;
+        HandoffRoute::new(config)?;
         let id = config.node_id(config.node.peer_listen);
         Trust::load(&id, &config.node).map(|_| id)
     }
@@ -127,6 +130,7 @@ impl ProxyNode {
             admin_address,
         );
         let trust = Trust::load(&id, &config.node)?;
+        let handoff = HandoffRoute::new(&config)?;
         let halt = CancellationToken::new();
         let network = Threads::start("ringpost-net", config.node.network_threads(), &halt)?;
         let control = Threads::start("ringpost-roster", 1, &halt)?;
@@ -155,6 +159,8 @@ impl ProxyNode {
             lifecycle: Lifecycle::new(config.plan()).into(),
             health: AppHealth::new(upstream.clone()),
             app: App::new(upstream, capacity.spare, Arc::clone(&membership.fence)),
+            handoff,
+            arriving: Allowance::default(),
             capacity,
             config,
             cluster,
@@ -225,6 +231,10 @@ impl ProxyNode {
         let (node, tasks) = (Arc::clone(&self.forwarder), &self.forwarder.tasks);
         let tending = async move { node.cluster.tend_holds(&node.peers, &node.tasks).await };
         tasks.spawn_essential("holds", tending);
+        if self.forwarder.handoff.is_some() {
+            let node = Arc::clone(&self.forwarder);
+            tasks.spawn_essential("handoffs", async move { handoff::tend(&node).await });
+        }
         let (node, reloads) = (Arc::clone(&self.forwarder), self.reloads.subscribe());
         let _guard = control.enter();
         tasks.spawn_essential("background", async move {
@@ -267,6 +277,9 @@ impl ProxyNode {
         tasks.stop.cancel();
         tasks.all.close();
         tasks.all.wait().await;
+        for (name, state) in self.forwarder.cluster.holder.take_states() {
+            handoff::spill(&self.ready.id, &name, &state);
+        }
         tracing::info!(node = %self.ready.id, "stopped");
         outcome
     }

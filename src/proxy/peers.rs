@@ -11,9 +11,10 @@
 //! | `LOCATE /keys/HASH[/REFERRER]`, which no request follows | 204, or a refusal |
 //! | `ASK /`, with a question about holds | 200 with its answer, or nil |
 //! | `SURVEY /`, with an operator's survey | 200 with a report |
+//! | `HANDOFF /`, with a message as JSON in `Handoff`, and any state as its body | 200 with a verdict, or nil |
 //!
 //! An offer's query is the request's origin, as `[ADDRESS],[CONNECTION]`, unless it is for a stream.
-//! Bodies are in `MessagePack`.
+//! Other bodies are in `MessagePack`.
 
 use std::collections::HashMap;
 use std::fmt::Write as _;
@@ -24,25 +25,25 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Limited};
 use hyper::body::Incoming;
-use hyper::header::{HeaderName, LOCATION};
+use hyper::header::{CONTENT_TYPE, HeaderName, LOCATION};
 use hyper::{Request, Response, StatusCode};
 use ringpost_base::config::millis;
 use ringpost_base::util::lock::locked;
 use ringpost_cluster::ring::view::PeerId;
 use ringpost_net::peer::{PeerGate, raw};
-use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
 
 use crate::error::{Body, full, with_sources};
+use crate::handoff::route::to_bytes;
+use crate::rules::holds::handoff::Message;
 use crate::rules::member::ProcessId;
 use crate::rules::reuse::{Origin, Usage};
 use crate::rules::target::{Key, Refusal, Target};
 use crate::rules::view::Member;
 use crate::socket::configure_peer;
 use crate::upstream::{Pool, Upstream};
-use crate::wire::encode;
 
 /// How long an unused connection to a peer is kept. A new one costs two more round trips and a TLS
 /// handshake. The peer closes it after 75 s.
@@ -56,6 +57,7 @@ const DIALS_MAX: usize = 64;
 /// Maximum size of a question or an answer. A question can list a million keys twice, at 9 bytes.
 const MESSAGE_BYTES_MAX: usize = 32 * 1024 * 1024;
 const REMAINING_MS: HeaderName = HeaderName::from_static("remaining-ms");
+const HANDOFF: HeaderName = HeaderName::from_static("handoff");
 const REASON: HeaderName = HeaderName::from_static("reason");
 
 /// What a peer wants.
@@ -66,6 +68,8 @@ pub enum Call {
     Locate(Key, Option<ProcessId>),
     Ask,
     Survey,
+    /// The second field is the `Content-Type` of a state.
+    Handoff(Box<Message>, Option<Bytes>),
 }
 
 /// What a node needs to know about a request in order to accept it.
@@ -83,6 +87,7 @@ impl Call {
             Some(ProcessId(referrer)) => format!("/keys/{hash}/{referrer}"),
             None => format!("/keys/{hash}"),
         };
+        let mut request = Request::builder();
         let (method, path) = match self {
             Self::Offer(offer) => {
                 let path = match &offer.target {
@@ -98,9 +103,17 @@ impl Call {
             Self::Locate(key, referrer) => ("LOCATE", of_key(*key, referrer)),
             Self::Ask => ("ASK", "/".to_owned()),
             Self::Survey => ("SURVEY", "/".to_owned()),
+            Self::Handoff(message, content_type) => {
+                let json = serde_json::to_vec(message).expect("it is plain data");
+                request = request.header(HANDOFF, json);
+                if let Some(content_type) = content_type {
+                    request = request.header(CONTENT_TYPE, &**content_type);
+                }
+                ("HANDOFF", "/".to_owned())
+            }
         };
-        let request = Request::builder().method(method).uri(path).body(full(body));
-        request.expect("the path is valid")
+        let request = request.method(method).uri(path).body(full(body));
+        request.expect("the path and the headers are valid")
     }
 
     /// Returns `None` if the request is not a valid call.
@@ -121,6 +134,12 @@ impl Call {
             ("LOCATE", "keys") => return Some(Self::Locate(key()?, referrer)),
             ("ASK", "") => return Some(Self::Ask),
             ("SURVEY", "") => return Some(Self::Survey),
+            ("HANDOFF", "") => {
+                let headers = request.headers();
+                let message = serde_json::from_slice(headers.get(HANDOFF)?.as_bytes()).ok()?;
+                let content_type = headers.get(CONTENT_TYPE).map(to_bytes);
+                return Some(Self::Handoff(message, content_type));
+            }
             _ => return None,
         };
         let usage = match request.uri().query() {
@@ -241,9 +260,9 @@ impl Peers {
         &self,
         peer: &Member,
         call: &Call,
-        message: &impl Serialize,
+        body: Bytes,
     ) -> io::Result<T> {
-        let (upstream, response) = self.call(peer, call, encode(message)).await?;
+        let (upstream, response) = self.call(peer, call, body).await?;
         let reply = read_message(response.into_body()).await?;
         self.keep(peer.process, upstream);
         Ok(reply)

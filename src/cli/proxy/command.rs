@@ -22,8 +22,8 @@ use crate::cli::node_command::NodeCommand;
 /// output as one line of JSON: {"ready":true,"id":…,"url":…,"peer":…,"admin":…}.
 ///
 /// SIGTERM or SIGINT takes the node out of the ring. After --drain-timeout, it closes its WebSockets
-/// with 1001, waits for --handoff-delay, sends SIGTERM to the app, and exits when the app has. A
-/// second signal kills the app. SIGHUP reloads keys and certificates.
+/// with 1001, waits for --handoff-delay, sends SIGTERM to the app, and exits when the app has. With
+/// --handoff-path, it first moves its keys one by one. A second signal kills the app. SIGHUP reloads keys and certificates.
 // Backticks would appear verbatim in the help output.
 #[allow(clippy::doc_markdown)]
 #[derive(Debug, Args)]

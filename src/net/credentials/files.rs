@@ -191,6 +191,35 @@ pub enum SecretsError {
     NotForHeader { line: usize },
     #[error("line {line} has a space; only `read-only` or `metrics` may follow a key")]
     UnknownScope { line: usize },
+    #[error("line {line} is a second secret, but there must be only one")]
+    SecondSecret { line: usize },
+}
+
+/// Reads a file with the one secret that this node sends as a bearer token.
+pub fn read_bearer_secret(key: &'static str, path: &PathBuf) -> Result<String, ConfigError> {
+    const CHARS_MIN: usize = 16;
+    LoadedFile::read((key, path)).parse(|file| {
+        let kind = "secret";
+        let mut lines = secrets(
+            file.strip_prefix("\u{feff}".as_bytes()).unwrap_or(file),
+            kind,
+            0,
+        )?;
+        lines.retain(|(_, text)| !text.starts_with('#'));
+        match lines[..] {
+            [] => Err(SecretsError::Empty { kind }),
+            [(line, text)] if text.len() < CHARS_MIN => Err(SecretsError::TooShort {
+                line,
+                chars_min: CHARS_MIN,
+                kind,
+            }),
+            [(line, text)] if !text.bytes().all(|it| it == b' ' || it.is_ascii_graphic()) => {
+                Err(SecretsError::NotForHeader { line })
+            }
+            [(_, text)] => Ok(text.to_owned()),
+            [_, (line, _), ..] => Err(SecretsError::SecondSecret { line }),
+        }
+    })
 }
 
 /// Parses a file with one secret per line, and returns each secret with its line number. Blank

@@ -90,6 +90,7 @@ impl AppProcess {
         config: &ProxyConfig,
         app: &App,
         mut admin: SocketAddr,
+        handoff_secret: Option<&str>,
     ) -> Result<Self, CommandError> {
         if app.connect().await.is_ok() {
             return Err(CommandError::AddressInUse(app.address.to_string()));
@@ -115,6 +116,7 @@ impl AppProcess {
             .args(arguments)
             .envs(app.address.port().map(|port| ("PORT", port.to_string())))
             .env("RINGPOST_ADMIN_URL", format!("{scheme}://{admin}"))
+            .envs(handoff_secret.map(|it| ("RINGPOST_HANDOFF_SECRET", it)))
             .env_remove(link::VARIABLE)
             // Some servers would tell systemd that the whole service is ready.
             .env_remove("NOTIFY_SOCKET")

@@ -25,6 +25,7 @@ use crate::capacity;
 use crate::downstream::{self, Exchange, Handler, Policy};
 use crate::error::{Error, full};
 use crate::forward::{Forwarder, Reply, Route};
+use crate::handoff;
 use crate::membership::Membership;
 use crate::peers::{Call, encode_verdict, read_message};
 use crate::rules::headers::{KEY, last_forwarder};
@@ -150,6 +151,11 @@ impl PeerConnection {
                 let answer = holder.with(|holds, now| holds.answer(now, &question));
                 holder.has_questions.notify_one();
                 return Ok(Response::new(full(encode(&answer))).into());
+            }
+            Call::Handoff(message, content_type) => {
+                let answering =
+                    handoff::answer(&self.node, &message, content_type, request.into_body());
+                return Ok(Response::new(full(encode(&Box::pin(answering).await))).into());
             }
             Call::Survey => {
                 let survey = read_message(request.into_body()).await;

@@ -28,6 +28,7 @@ use crate::rules::roster::DismissError;
 use crate::rules::roster::seeds::Obstacle;
 use crate::rules::target::Key;
 use crate::rules::view::Member;
+use crate::wire::encode;
 
 /// How long an operator waits for the other nodes, one of which may be frozen.
 const SURVEY_TIMEOUT: Duration = Duration::from_millis(500);
@@ -81,7 +82,7 @@ async fn survey<'a>(
             if member.process == node.cluster.process {
                 return (member.process, Ok(report(node, survey)));
             }
-            let calling = node.peers.exchange(member, &Call::Survey, survey);
+            let calling = node.peers.exchange(member, &Call::Survey, encode(survey));
             let result = timeout(SURVEY_TIMEOUT, calling).await;
             let result = result.unwrap_or_else(|elapsed| Err(elapsed.into()));
             (member.process, result.map_err(|error| with_sources(&error)))
@@ -285,6 +286,7 @@ pub async fn metrics(node: &Forwarder) -> Response<Body> {
             None => advice::waits(&view).count(),
         },
         proxy_holds: holds,
+        proxy_stranded_keys: cluster.holder.with(|holds, _| holds.stranded()),
         proxy_dropped_holds: cluster.holder.with(|holds, _| holds.dropped()),
         log_lines_dropped: dropped_lines(),
     };

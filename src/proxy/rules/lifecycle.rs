@@ -5,6 +5,7 @@
 //! | Joining | The node has joined. It then starts its app |
 //! | Serving | It is told to stop, or its app or keeper ends |
 //! | Draining: finishing | Its keys have no connections, or the drain timeout has passed |
+//! | Draining: moving | Its app has handed off every key that it can. Only with `--handoff-path` |
 //! | Draining: saving | The handoff delay has passed since its app's last connection |
 //! | Draining: ending | The app has exited |
 //! | Left | The requests that it forwards have ended |
@@ -36,6 +37,7 @@ const LEFTOVERS_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct Plan {
     /// Whether the app is the node's command. A sidecar can neither signal its app nor see it exit.
     pub runs_app: bool,
+    pub has_handoff_path: bool,
     pub drain_timeout: Duration,
     pub failover: Failover,
 }
@@ -53,6 +55,8 @@ pub enum Phase {
 pub enum Stage {
     /// The node is out of the ring, but serves and forwards as before.
     Finishing,
+    /// It asks its app to let go of one key after another.
+    Moving,
     /// It has closed its connections, and the app may be saving.
     Saving,
     /// It is signaling the app.
@@ -82,6 +86,7 @@ pub enum Event {
 pub enum Action {
     StartApp,
     LeaveRing,
+    HandOffAll,
     /// Stop accepting connections, release all keys, and close every stream.
     Close,
     /// Tell the other nodes that every hold has ended, or for a sidecar in a hurry, that it will.
@@ -100,6 +105,8 @@ pub enum Action {
 pub struct Load {
     /// Whether any held key has a request in progress.
     pub has_busy_keys: bool,
+    /// Whether any key may still be handed off.
+    pub is_handing_off: bool,
     /// Whether the app has no connections, and has had the handoff delay since the last one.
     pub is_settled: bool,
     /// Whether the node has no connections or requests at all.
@@ -241,8 +248,12 @@ impl Lifecycle {
         let routing_end = self.routes_until.max(self.since + ROUTING_TIMEOUT);
         match self.phase {
             Phase::Draining(Stage::Finishing)
-                if !load.has_busy_keys || age >= self.plan.drain_timeout =>
-            {
+                if load.has_busy_keys && age < self.plan.drain_timeout => {}
+            Phase::Draining(Stage::Finishing) if self.plan.has_handoff_path => {
+                self.enter(now, Phase::Draining(Stage::Moving));
+                self.actions.push_back(Action::HandOffAll);
+            }
+            Phase::Draining(Stage::Finishing | Stage::Moving) if !load.is_handing_off => {
                 self.routes_until = now + PLANNED_ROUTING_TIMEOUT;
                 self.enter(now, Phase::Draining(Stage::Saving));
             }
@@ -313,6 +324,7 @@ mod tests {
     const GOODBYE: Action = Action::Goodbye { has_let_go: true };
     const BUSY: Load = Load {
         has_busy_keys: true,
+        is_handing_off: false,
         is_settled: false,
         is_idle: false,
     };
@@ -343,6 +355,7 @@ mod tests {
         let drain_timeout = at(20_000);
         let mut lifecycle = Lifecycle::new(Plan {
             runs_app,
+            has_handoff_path: false,
             drain_timeout,
             failover: Failover(Some(Failover::DEFAULT)),
         });
@@ -367,6 +380,22 @@ mod tests {
         assert_eq!(actions(&mut node, 9_000_000, SETTLED), [GOODBYE]);
         assert_eq!(actions(&mut node, 9_001_000, SETTLED), [StopRouting]);
         assert_eq!(actions(&mut node, 9_006_000, SETTLED), [Exit]);
+    }
+
+    #[test]
+    fn a_node_with_a_handoff_path_stays_open_until_its_keys_have_moved() {
+        let mut node = serving(true);
+        node.plan.has_handoff_path = true;
+        node.handle(at(0), Event::Stop);
+        let moving = Load {
+            is_handing_off: true,
+            ..BUSY
+        };
+        assert_eq!(actions(&mut node, 19_999, BUSY), [LeaveRing]);
+        assert_eq!(actions(&mut node, 20_000, moving), [Action::HandOffAll]);
+        assert_eq!(actions(&mut node, 90_000, moving), []);
+        assert_eq!(actions(&mut node, 90_000, SETTLED), [Close]);
+        assert_eq!(node.signal(at(90_000)), Some(Signal::Terminate));
     }
 
     #[test]

@@ -17,6 +17,7 @@ pub const ROUTE_TIMEOUT: Duration = Duration::from_secs(10);
 const MOVE_TIMEOUT: Duration = Duration::from_secs(55);
 /// How long it waits in addition to a handoff delay that is too long for that.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(15);
+const RELEASE_POLL_MIN: Duration = Duration::from_millis(5);
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(20);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 /// The longest useful walk leads to the owner, to a former holder, and back to the owner. Beyond
@@ -62,7 +63,7 @@ impl Search {
             Refusal::Releasing(remaining) => {
                 self.timeout = MOVE_TIMEOUT.max(RELEASE_TIMEOUT + self.handoff_delay);
                 self.backoff.reset();
-                RETRY_DELAY_MIN.max(*remaining)
+                RELEASE_POLL_MIN.max(*remaining)
             }
             _ => self.backoff.next(random),
         };

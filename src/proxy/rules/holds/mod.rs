@@ -2,8 +2,8 @@
 //!
 //! The ring only places new keys. A node *holds* a key from the moment it accepts a request for it,
 //! and only that holder can *release* it: it closes the key's connections, and drops the hold once
-//! its app has let go of the key. By default, only the app's exit shows that. Nothing is replicated.
-//! Instead, each partition's owner knows the *claims* of other nodes in it, because it has asked them.
+//! its app has let go of the key. By default, only the app's exit shows that, but an app can also say
+//! so in a [`handoff`]. Nothing is replicated. Instead, each partition's owner knows the *claims* of other nodes in it, because it has asked them.
 //!
 //! # Why a key has one holder
 //!
@@ -27,6 +27,7 @@
 //! module with the roster and the lifecycle.
 
 mod claims;
+pub mod handoff;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -40,6 +41,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use self::claims::Claims;
 pub use self::claims::{Answer, Ask, Question};
+use self::handoff::{Handoffs, Reason};
 pub use self::table::{HOLDS_MAX, Kind, Outcome};
 use self::table::{State, Table};
 use super::member::ProcessId;
@@ -61,6 +63,8 @@ pub struct Timing {
     pub rebalance: Option<Duration>,
     /// Whether a stopping node keeps its keys until its app has exited, rather than for the delay.
     pub awaits_exit: bool,
+    /// Whether keys move by asking the app.
+    pub has_handoff_path: bool,
 }
 
 /// One node's holds, and what it knows of those of others.
@@ -73,6 +77,7 @@ pub struct Holds {
     foreign_since: Vec<Option<Duration>>,
     table: Table,
     claims: Claims,
+    handoffs: Handoffs,
     timing: Timing,
     /// Whether the node is stopping, and takes no further keys.
     is_closed: bool,
@@ -91,10 +96,12 @@ impl Holds {
     /// Creates the state of a node that has just started. `salt` should be random.
     pub fn new(view: Arc<View>, timing: Timing, salt: u64) -> Self {
         assert!(!view.me.is_in_ring, "a node starts outside of the ring");
+        let unloads_idle_keys = timing.rebalance.is_some() && !timing.has_handoff_path;
         let mut holds = Self {
             view: Arc::clone(&view),
             foreign_since: vec![Some(Duration::ZERO); view.partitions.count().into()],
-            table: Table::new(timing.handoff_delay, timing.rebalance.is_some()),
+            table: Table::new(timing.handoff_delay, unloads_idle_keys),
+            handoffs: Handoffs::default(),
             claims: Claims::default(),
             timing,
             is_closed: false,
@@ -124,6 +131,7 @@ impl Holds {
                 *since = (!view.owns(partition)).then(|| since.unwrap_or(now));
             }
             self.schedule_moves();
+            self.on_new_ring();
         }
     }
 
@@ -157,7 +165,7 @@ impl Holds {
                 continue;
             }
             self.due.remove(&key);
-            if self.table.release(key) && !std::mem::replace(&mut self.is_moving, true) {
+            if self.release(now, key) && !std::mem::replace(&mut self.is_moving, true) {
                 let is_open = |key: &Key| self.table.state(now, *key) == Some(State::Open);
                 let waiting = self.moves.iter().map(|it| it.1).filter(is_open);
                 count = 1 + waiting.collect::<BTreeSet<_>>().len();
@@ -165,6 +173,18 @@ impl Holds {
         }
         self.table.expire(now);
         count
+    }
+
+    /// Starts to move a key to its owner. Returns false if it is not open.
+    fn release(&mut self, now: Duration, key: Key) -> bool {
+        if !self.timing.has_handoff_path {
+            return self.table.release(key);
+        }
+        let is_open = self.table.state(now, key) == Some(State::Open);
+        if self.table.is_pinned(key) || is_open {
+            self.want(key, Reason::Stray);
+        }
+        is_open
     }
 
     /// Decides whether this node would accept a request for `key`, without creating a hold.
@@ -232,16 +252,23 @@ impl Holds {
         let was_last = self.table.close(now, key, kind, outcome);
         if self.due.contains(&key) && !self.table.has_exchanges(key) {
             self.due.remove(&key);
-            self.table.release(key);
+            self.release(now, key);
         }
         was_last
+    }
+
+    /// Records the `Ringpost-Key` of an accepted request, before the app sees it. Returns false if
+    /// another key has the same hash: the app would never be asked about both.
+    pub fn set_name(&mut self, key: Key, name: &[u8]) -> bool {
+        self.table.set_name(key, name)
     }
 
     /// Releases every key, and takes no others, because the node is stopping.
     pub fn close(&mut self) {
         self.is_closed = true;
         self.table.awaits_exit = self.timing.awaits_exit;
-        self.release_all();
+        self.give_up();
+        self.release_each();
     }
 
     /// Returns whether every hold stays until the app has exited.
@@ -264,8 +291,14 @@ impl Holds {
         self.table.dropped
     }
 
-    /// Releases every key that is held now. Returns how many had not been released before.
+    /// Releases every key that is held now, because a sidecar's app has exited. Returns how many had
+    /// not been released before.
     pub fn release_all(&mut self) -> usize {
+        self.on_app_gone();
+        self.release_each()
+    }
+
+    fn release_each(&mut self) -> usize {
         let keys: Vec<_> = self.table.keys().collect();
         keys.into_iter()
             .filter(|&it| self.table.release(it))
@@ -291,15 +324,15 @@ impl Holds {
     ///
     /// This node could otherwise gain a partition that it has given up, and not ask that node.
     pub fn answer(&mut self, now: Duration, question: &Question) -> Option<Answer> {
-        let view = &self.view;
-        view.member(question.from)?;
+        self.view.member(question.from)?;
         self.table.expire(now);
         if question.is_first {
             self.claims.refresh(question.from);
         }
         for &key in &question.duplicates {
-            self.table.release(key);
+            self.release(now, key);
         }
+        let (view, duplicates) = (&self.view, BTreeSet::from_iter(&question.duplicates));
         let partitions = question.partitions.iter().copied();
         let (withheld, yielded): (Vec<_>, Vec<_>) =
             partitions.partition(|it| !view.partitions.contains(*it) || view.owns(*it));
@@ -313,8 +346,9 @@ impl Holds {
         };
         for key in keys {
             match self.table.state(now, key) {
-                Some(State::Open) => answer.open.push(key),
-                Some(State::Released { .. }) => answer.released.push(key),
+                // A duplicate may be waiting for its handoff.
+                Some(State::Open) if !duplicates.contains(&key) => answer.open.push(key),
+                Some(_) => answer.released.push(key),
                 None => {}
             }
         }
@@ -325,8 +359,11 @@ impl Holds {
     /// turned out to have two holders.
     pub fn on_answer(&mut self, now: Duration, ask: &Ask, answer: Option<Answer>) -> usize {
         let is_held = |key| self.table.state(now, key) == Some(State::Open);
-        self.claims
-            .record(now, self.view.partitions, (ask, answer), is_held)
+        let conflicts = self
+            .claims
+            .record(now, self.view.partitions, (ask, answer), is_held);
+        // An answer from before a handoff looks the same, so there the giver finds out which it is.
+        conflicts * usize::from(!self.timing.has_handoff_path)
     }
 
     /// Returns the number of holds, including those that are idle or being released.

@@ -1,7 +1,7 @@
 //! The keys that this node holds, and when each hold ends.
 //!
 //! Clients choose the keys, so these are B-trees: they have no worst case to provoke, and they give
-//! memory back. An idle hold takes about 70 bytes.
+//! memory back. An idle hold takes about 100 bytes, and with `--handoff-path` also those of its key.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -16,6 +16,10 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often to ask about a key that stays until the app has exited. The node's goodbye ends any
 /// wait sooner.
 const EXIT_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How often to ask about a key that is being handed off. That takes milliseconds as a rule, and the
+/// interval grows with the time that it has taken.
+const MOVE_POLL_INTERVALS: RangeInclusive<Duration> =
+    Duration::from_millis(5)..=Duration::from_millis(500);
 
 /// What a request does while it is in progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,16 +55,29 @@ struct Hold {
     requests: u32,
     exchanges: u32,
     is_released: bool,
+    /// Whether a [handoff](super::handoff) is in progress. Only that ends the hold.
+    is_pinned: bool,
+    /// Whether it has been idle for a minute, which has been acted on.
+    is_parked: bool,
     /// The highest outcome of the requests that have ended.
     outcome: Outcome,
     /// When the last request that reached the app ended. This is half the size of a `Duration`.
     used_at_ns: u64,
+    /// The value of `Ringpost-Key`, if the app may be asked about it.
+    name: Box<[u8]>,
 }
 
-/// The holds that have no requests, by `used_at_ns`.
+impl Hold {
+    fn is_idle(&self) -> bool {
+        self.requests == 0 && !self.is_pinned
+    }
+}
+
+/// The idle holds, by `used_at_ns`.
 #[derive(Debug, Default)]
 struct Queues {
     served: BTreeSet<(u64, Key)>,
+    parked: BTreeSet<(u64, Key)>,
     rejected: BTreeSet<(u64, Key)>,
     released: BTreeSet<(u64, Key)>,
 }
@@ -69,13 +86,14 @@ impl Queues {
     fn of(&mut self, hold: &Hold) -> &mut BTreeSet<(u64, Key)> {
         match hold.outcome {
             _ if hold.is_released => &mut self.released,
+            Outcome::Served if hold.is_parked => &mut self.parked,
             Outcome::Served => &mut self.served,
             Outcome::Rejected | Outcome::Unseen => &mut self.rejected,
         }
     }
 
     fn len(&self) -> usize {
-        self.served.len() + self.rejected.len() + self.released.len()
+        self.served.len() + self.parked.len() + self.rejected.len() + self.released.len()
     }
 }
 
@@ -144,6 +162,8 @@ impl Table {
             return Some(State::Open);
         }
         let remaining = match hold.requests {
+            _ if hold.is_pinned => (age(now, hold.used_at_ns) / 4)
+                .clamp(*MOVE_POLL_INTERVALS.start(), *MOVE_POLL_INTERVALS.end()),
             _ if self.awaits_exit => EXIT_POLL_INTERVAL,
             0 => self.delay.saturating_sub(age(now, hold.used_at_ns)),
             _ => self.delay,
@@ -153,63 +173,148 @@ impl Table {
 
     /// Starts a request, and holds its key if necessary. Returns false if the table is full.
     pub fn open(&mut self, now: Duration, key: Key, kind: Kind) -> bool {
-        if self.holds.len() >= HOLDS_MAX && !self.holds.contains_key(&key) && !self.make_room(now) {
+        if self.holds.len() >= HOLDS_MAX && !self.holds.contains_key(&key) && !self.has_room(now) {
             return false;
         }
         let hold = self.holds.entry(key).or_default();
         assert!(!hold.is_released, "a released key admits no requests");
-        if hold.requests == 0 {
+        if hold.is_idle() {
             self.idle.of(hold).remove(&(hold.used_at_ns, key));
         }
+        hold.is_parked = false;
         hold.requests += 1;
         hold.exchanges += u32::from(kind == Kind::Exchange);
         true
     }
 
-    fn make_room(&mut self, now: Duration) -> bool {
+    /// Returns whether another hold fits, after dropping an idle one if necessary.
+    pub fn has_room(&mut self, now: Duration) -> bool {
         let Self { holds, idle, .. } = self;
-        if drop_oldest(holds, &mut idle.rejected, now, self.delay) {
+        if holds.len() < HOLDS_MAX || drop_oldest(holds, &mut idle.rejected, now, self.delay) {
             return true;
         }
-        let has_dropped = drop_oldest(holds, &mut idle.served, now, self.delay);
+        let has_dropped = drop_oldest(holds, &mut idle.served, now, self.delay)
+            || drop_oldest(holds, &mut idle.parked, now, self.delay);
         self.dropped += u64::from(has_dropped);
         has_dropped
     }
 
-    /// Ends a request. Returns whether it was the key's last.
-    pub fn close(&mut self, now: Duration, key: Key, kind: Kind, outcome: Outcome) -> bool {
-        let hold = self.holds.get_mut(&key);
-        let hold = hold.expect("a key with a request in progress is held");
-        if outcome != Outcome::Unseen {
-            hold.outcome = hold.outcome.max(outcome);
-            hold.used_at_ns = u64::try_from(now.as_nanos()).expect("less than 584 years");
+    /// Changes a hold, and keeps it in the right queue. One that is idle and unseen ends.
+    fn update<R>(&mut self, key: Key, f: impl FnOnce(&mut Hold) -> R) -> Option<R> {
+        let hold = self.holds.get_mut(&key)?;
+        if hold.is_idle() {
+            self.idle.of(hold).remove(&(hold.used_at_ns, key));
         }
-        hold.requests -= 1;
-        hold.exchanges -= u32::from(kind == Kind::Exchange);
-        if hold.requests > 0 {
-            return false;
-        }
-        if hold.outcome == Outcome::Unseen {
+        let result = f(hold);
+        if hold.is_idle() && hold.outcome == Outcome::Unseen {
             self.holds.remove(&key);
-        } else {
+        } else if hold.is_idle() {
             self.idle.of(hold).insert((hold.used_at_ns, key));
         }
-        true
+        Some(result)
+    }
+
+    /// Ends a request. Returns whether it was the key's last.
+    pub fn close(&mut self, now: Duration, key: Key, kind: Kind, outcome: Outcome) -> bool {
+        let was_last = self.update(key, |hold| {
+            if outcome != Outcome::Unseen {
+                hold.outcome = hold.outcome.max(outcome);
+                hold.used_at_ns = nanos(now);
+            }
+            hold.requests -= 1;
+            hold.exchanges -= u32::from(kind == Kind::Exchange);
+            hold.requests == 0
+        });
+        was_last.expect("a key with a request in progress is held")
     }
 
     /// Releases a key. Returns false if it is not held, or has been released already.
     pub fn release(&mut self, key: Key) -> bool {
-        let Some(hold) = self.holds.get_mut(&key).filter(|hold| !hold.is_released) else {
-            return false;
-        };
-        if hold.requests > 0 {
+        let was_open = self.update(key, |hold| !std::mem::replace(&mut hold.is_released, true));
+        let was_open = was_open == Some(true);
+        if was_open && self.is_busy(key) {
             self.released.push(key);
-        } else {
-            self.idle.of(hold).remove(&(hold.used_at_ns, key));
-            self.idle.released.insert((hold.used_at_ns, key));
         }
-        hold.is_released = true;
-        true
+        was_open
+    }
+
+    pub fn is_busy(&self, key: Key) -> bool {
+        self.holds.get(&key).is_some_and(|it| it.requests > 0)
+    }
+
+    pub fn name(&self, key: Key) -> &[u8] {
+        self.holds.get(&key).map_or(&[], |it| &it.name)
+    }
+
+    /// Names a held key. Returns false if it has another name.
+    pub fn set_name(&mut self, key: Key, name: &[u8]) -> bool {
+        let hold = self.holds.get_mut(&key).expect("a request holds its key");
+        if hold.name.is_empty() {
+            hold.name = name.into();
+        }
+        *hold.name == *name
+    }
+
+    /// Holds a key that is arriving, as released and pinned.
+    pub fn receive(&mut self, now: Duration, key: Key, name: &[u8], is_parked: bool) {
+        let hold = Hold {
+            is_released: true,
+            is_pinned: true,
+            is_parked,
+            outcome: Outcome::Served,
+            used_at_ns: nanos(now),
+            name: name.into(),
+            ..Hold::default()
+        };
+        assert!(self.holds.insert(key, hold).is_none(), "it was not held");
+    }
+
+    pub fn is_pinned(&self, key: Key) -> bool {
+        self.holds.get(&key).is_some_and(|it| it.is_pinned)
+    }
+
+    pub fn pin(&mut self, key: Key) {
+        self.update(key, |hold| hold.is_pinned = true);
+    }
+
+    /// Unpins a hold. If it `may_reopen`, and has been drained, it admits requests again.
+    pub fn unpin(&mut self, key: Key, may_reopen: bool) {
+        self.update(key, |hold| {
+            hold.is_pinned = false;
+            hold.is_released &= !may_reopen || hold.requests > 0;
+        });
+    }
+
+    pub fn touch(&mut self, now: Duration, key: Key) {
+        self.update(key, |hold| hold.used_at_ns = nanos(now));
+    }
+
+    /// Ends a pinned hold that has been drained.
+    pub fn remove(&mut self, key: Key) {
+        let hold = self.holds.remove(&key);
+        assert!(hold.is_some_and(|it| it.is_pinned && it.requests == 0));
+    }
+
+    /// Parks the keys that have now been idle for a minute, and returns them.
+    pub fn park(&mut self, now: Duration) -> Vec<Key> {
+        let due = self
+            .idle
+            .served
+            .iter()
+            .take_while(|it| age(now, it.0) >= IDLE_TIMEOUT);
+        let keys: Vec<_> = due.map(|it| it.1).collect();
+        for key in &keys {
+            self.update(*key, |hold| hold.is_parked = true);
+        }
+        keys
+    }
+
+    pub fn is_parked(&self, key: Key) -> bool {
+        self.holds.get(&key).is_some_and(|it| it.is_parked)
+    }
+
+    pub fn parked(&self) -> impl Iterator<Item = Key> {
+        self.idle.parked.iter().map(|it| it.1)
     }
 
     /// Returns the keys that were released with requests in progress since the last call.
@@ -243,4 +348,8 @@ fn drop_oldest(
 
 fn age(now: Duration, used_at_ns: u64) -> Duration {
     now.saturating_sub(Duration::from_nanos(used_at_ns))
+}
+
+fn nanos(time: Duration) -> u64 {
+    u64::try_from(time.as_nanos()).expect("less than 584 years")
 }

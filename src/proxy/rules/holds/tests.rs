@@ -18,6 +18,7 @@ fn cluster(apps: &[AppState], rebalance: Option<u64>) -> Vec<Holds> {
         handoff_delay: DELAY,
         rebalance: rebalance.map(at),
         awaits_exit: true,
+        has_handoff_path: false,
     };
     let start = |number| {
         Holds::new(
