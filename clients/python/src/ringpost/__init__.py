@@ -6,6 +6,7 @@ from ._ai.request import Rejection
 from ._async.backend import AsyncBackend
 from ._deltas import Delta, Piped
 from ._error import RingpostError
+from ._handoff import HandoffMiddleware
 from ._sync.backend import Backend
 from ._text import text_of
 from ._tokens import sign_token
@@ -15,6 +16,7 @@ __all__ = [
     "AsyncBackend",
     "Backend",
     "Delta",
+    "HandoffMiddleware",
     "Piped",
     "Rejection",
     "RingpostError",
