@@ -97,6 +97,40 @@ groups:
           description: "Those get 400, or reach any instance if that is allowed. Check that --key matches what the clients send."
           runbook_url: docs/operations/proxy.md#alerts
 
+  # These need --handoff-path. A node tries a key again every 10 s, so a lasting problem keeps its
+  # counter rising. `for` is longer than the window, so that a single burst does not fire.
+  - name: ringpost-proxy-handoffs
+    rules:
+      - alert: RingpostProxyHandoffsRefused
+        expr: rate(ringpost_proxy_handoffs_refused_total[2m]) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The app behind {{ $labels.instance }} keeps refusing to let go of keys"
+          description: "If it stops, those keys keep only what it saves on SIGTERM. The node logs what DELETE returned."
+          runbook_url: docs/operations/proxy.md#alerts
+
+      - alert: RingpostProxyHandoffsDeclined
+        expr: rate(ringpost_proxy_handoffs_declined_total[2m]) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Other instances keep declining keys from {{ $labels.instance }}"
+          description: "If it stops, those keys keep only what its app saves on SIGTERM. The node logs why they were declined."
+          runbook_url: docs/operations/proxy.md#alerts
+
+      - alert: RingpostProxyStateStranded
+        expr: ringpost_proxy_stranded_keys > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} has a key's state that no app takes"
+          description: "That key is unavailable, and the node moves no others. Do not kill the node, which has the only copy. It logs what PUT returned."
+          runbook_url: docs/operations/proxy.md#alerts
+
   - name: ringpost-proxy-node
     rules:
       - alert: RingpostProxyAppDown

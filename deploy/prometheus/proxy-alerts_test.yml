@@ -323,6 +323,61 @@ tests:
               runbook_url: docs/operations/proxy.md#alerts
       - { eval_time: 13m, alertname: RingpostProxyHoldsDropped }
 
+  - name: Reports an app that keeps refusing, but not a burst or a restart.
+    interval: 15s
+    input_series:
+      - { series: 'ringpost_proxy_handoffs_refused_total{job="a",instance="n1"}', values: "0x3 1+1x28 29x16" }
+      - { series: 'ringpost_proxy_handoffs_refused_total{job="a",instance="burst"}', values: "0x3 500x45" }
+      - { series: 'ringpost_proxy_handoffs_refused_total{job="a",instance="restarts"}', values: "9x3 0x45" }
+    alert_rule_test:
+      - { eval_time: 2m, alertname: RingpostProxyHandoffsRefused }
+      - { eval_time: 5m45s, alertname: RingpostProxyHandoffsRefused }
+      - eval_time: 6m
+        alertname: RingpostProxyHandoffsRefused
+        exp_alerts:
+          - exp_labels: { severity: warning, job: a, instance: n1 }
+            exp_annotations:
+              summary: The app behind n1 keeps refusing to let go of keys
+              description: If it stops, those keys keep only what it saves on SIGTERM. The node logs what DELETE returned.
+              runbook_url: docs/operations/proxy.md#alerts
+      - { eval_time: 10m30s, alertname: RingpostProxyHandoffsRefused }
+
+  - name: Reports states that keep being declined, but not a burst or a restart.
+    interval: 15s
+    input_series:
+      - { series: 'ringpost_proxy_handoffs_declined_total{job="a",instance="n1"}', values: "0x3 1+1x28 29x16" }
+      - { series: 'ringpost_proxy_handoffs_declined_total{job="a",instance="burst"}', values: "0x3 500x45" }
+      - { series: 'ringpost_proxy_handoffs_declined_total{job="a",instance="restarts"}', values: "9x3 0x45" }
+    alert_rule_test:
+      - { eval_time: 2m, alertname: RingpostProxyHandoffsDeclined }
+      - { eval_time: 5m45s, alertname: RingpostProxyHandoffsDeclined }
+      - eval_time: 6m
+        alertname: RingpostProxyHandoffsDeclined
+        exp_alerts:
+          - exp_labels: { severity: warning, job: a, instance: n1 }
+            exp_annotations:
+              summary: Other instances keep declining keys from n1
+              description: If it stops, those keys keep only what its app saves on SIGTERM. The node logs why they were declined.
+              runbook_url: docs/operations/proxy.md#alerts
+      - { eval_time: 10m30s, alertname: RingpostProxyHandoffsDeclined }
+
+  - name: Reports a stranded state until an app takes it, but not one that a retry places.
+    interval: 15s
+    input_series:
+      - { series: 'ringpost_proxy_stranded_keys{job="a",instance="n1"}', values: "0x3 1x11 0x8" }
+      - { series: 'ringpost_proxy_stranded_keys{job="a",instance="retry"}', values: "0x3 1 1 0x18" }
+    alert_rule_test:
+      - { eval_time: 1m15s, alertname: RingpostProxyStateStranded }
+      - eval_time: 2m
+        alertname: RingpostProxyStateStranded
+        exp_alerts:
+          - exp_labels: { severity: critical, job: a, instance: n1 }
+            exp_annotations:
+              summary: n1 has a key's state that no app takes
+              description: That key is unavailable, and the node moves no others. Do not kill the node, which has the only copy. It logs what PUT returned.
+              runbook_url: docs/operations/proxy.md#alerts
+      - { eval_time: 4m, alertname: RingpostProxyStateStranded }
+
   - name: Reports a node that stays down, only as a proxy node, and ignores a restart.
     interval: 15s
     input_series:
