@@ -16,6 +16,8 @@ ENV RINGPOST_LISTEN=[::]:7001 \
 # Rename this to suit your server. It must listen only on loopback, at the port that Ringpost passes
 # in PORT, because anyone who can reach it directly bypasses the routing.
 ENV HOST=127.0.0.1
+# If your server has a handoff route, this keeps its rooms through a deploy.
+#ENV RINGPOST_HANDOFF_PATH=/handoff
 EXPOSE 7001 7101 7201
 # Your base image may have set another signal.
 STOPSIGNAL SIGTERM
