@@ -22,6 +22,7 @@ use ringpost_net::runtime::process::open_files_max;
 use ringpost_net::runtime::supervisor::Supervisor;
 use ringpost_net::runtime::tasks::Tasks;
 use ringpost_net::runtime::threads::Threads;
+use tokio::net::TcpSocket;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
@@ -112,16 +113,7 @@ impl ProxyNode {
         let admin = BoundSocket::new("admin-listen", config.node.admin_listen)?;
         let (peer_address, admin_address) = (peer_port.local_addr()?, admin.address);
         let id = config.node_id(peer_address);
-        let (upstream, reserved_port) = if let Some(upstream) = &config.upstream {
-            (upstream.clone(), None)
-        } else {
-            // A witness keeps this port, so that nothing could ever answer there.
-            let socket = command::reserve_port()?;
-            (
-                AppAddress::Loopback(socket.local_addr()?.port()),
-                Some(socket),
-            )
-        };
+        let (upstream, reserved_port) = app_address(&config)?;
         let ready = Ready::new(
             id.clone(),
             &config.node,
@@ -283,6 +275,19 @@ impl ProxyNode {
         tracing::info!(node = %self.ready.id, "stopped");
         outcome
     }
+}
+
+/// Returns where the app will listen, and the socket that keeps a chosen port free until then.
+fn app_address(config: &ProxyConfig) -> io::Result<(AppAddress, Option<TcpSocket>)> {
+    if let Some(upstream) = &config.upstream {
+        return Ok((upstream.clone(), None));
+    }
+    // A witness keeps this port, so that nothing could ever answer there.
+    let socket = command::reserve_port()?;
+    Ok((
+        AppAddress::Loopback(socket.local_addr()?.port()),
+        Some(socket),
+    ))
 }
 
 fn profile(config: &ProxyConfig, ready: &Ready, memory: &Memory) -> Profile {

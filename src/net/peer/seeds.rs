@@ -66,7 +66,7 @@ pub struct Seeds {
     pub(super) me: NodeId,
     /// Also resolves the names of peers.
     pub names: Names,
-    seeds: watch::Sender<BTreeMap<String, Seed>>,
+    by_name: watch::Sender<BTreeMap<String, Seed>>,
 }
 
 /// Lets a task wait for news about the seeds.
@@ -87,19 +87,19 @@ impl Seeds {
         Arc::new(Self {
             me,
             names: Names::default(),
-            seeds: watch::Sender::new(seeds.collect()),
+            by_name: watch::Sender::new(seeds.collect()),
         })
     }
 
     pub fn subscribe(&self) -> SeedChanges {
-        SeedChanges(self.seeds.subscribe())
+        SeedChanges(self.by_name.subscribe())
     }
 
     /// Returns one seed's addresses, once its first lookup has ended.
     pub async fn resolve(&self, seed: &str) -> Vec<SocketAddr> {
         let resolution = self.names.resolve(seed).await;
         let addresses = resolution.addresses.clone();
-        self.seeds
+        self.by_name
             .send_if_modified(|seeds| seeds.get_mut(seed).is_some_and(|it| it.update(resolution)));
         addresses
     }
@@ -107,7 +107,7 @@ impl Seeds {
     /// Returns the addresses that are known now, and starts the lookups that are due.
     pub fn latest(&self) -> SeedAddresses {
         let mut all = SeedAddresses::default();
-        self.seeds.send_if_modified(|seeds| {
+        self.by_name.send_if_modified(|seeds| {
             let mut has_changed = false;
             for (name, seed) in seeds {
                 has_changed |= seed.update(self.names.latest(name));
@@ -132,7 +132,7 @@ impl Seeds {
 
     /// Records the outcome of a call, if its address is that of a seed.
     pub fn record(&self, address: SocketAddr, reply: &Result<Found, Failure>) {
-        self.seeds.send_if_modified(|seeds| {
+        self.by_name.send_if_modified(|seeds| {
             let mut has_changed = false;
             let seeds = seeds.values_mut();
             for seed in seeds.filter(|it| it.resolution.addresses.contains(&address)) {
@@ -149,7 +149,7 @@ impl Seeds {
 
     /// Returns the node that last answered at an address, unless that is an alias.
     pub fn node_at(&self, address: SocketAddr) -> Option<PeerId> {
-        let seeds = self.seeds.borrow();
+        let seeds = self.by_name.borrow();
         let mut replies = seeds.values().filter_map(|seed| seed.replies.get(&address));
         let found = replies.next()?.as_ref().ok()?;
         (!found.is_alias).then(|| found.peer.clone())
@@ -162,7 +162,7 @@ impl Seeds {
             let is_me = |address| seed.node_at(address) == Some(&self.me);
             !counted.is_empty() && counted.iter().all(is_me)
         };
-        self.seeds.borrow().values().all(is_own)
+        self.by_name.borrow().values().all(is_own)
     }
 
     /// Returns every seed address with its node, or `None` if the node is unknown. An unresolved
@@ -188,12 +188,12 @@ impl Seeds {
                 }
             }
         };
-        self.seeds.borrow().iter().flat_map(seed_nodes).collect()
+        self.by_name.borrow().iter().flat_map(seed_nodes).collect()
     }
 
     /// Returns the seeds that lead to no other node, apart from this node's own.
     pub fn failures(&self) -> Vec<FailedSeed> {
-        let seeds = self.seeds.borrow();
+        let seeds = self.by_name.borrow();
         let failures = seeds
             .iter()
             .map(|(name, seed)| seed.failure(name, &self.me));
@@ -208,7 +208,7 @@ impl Seeds {
             if is_alone { WARN_AFTER } else { WARN_EVERY },
         );
         let mut due = Vec::new();
-        self.seeds.send_if_modified(|seeds| {
+        self.by_name.send_if_modified(|seeds| {
             for (name, seed) in seeds {
                 let failure = seed.failure(name, &self.me);
                 seed.warn_at = failure

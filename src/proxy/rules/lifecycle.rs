@@ -102,6 +102,7 @@ pub enum Action {
 
 /// What the node is still doing.
 #[derive(Debug, Clone, Copy)]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts")]
 pub struct Load {
     /// Whether any held key has a request in progress.
     pub has_busy_keys: bool,
@@ -417,8 +418,9 @@ mod tests {
             let mut node = serving(true);
             node.handle(at(0), event);
             assert_eq!(actions(&mut node, 60_000, SETTLED), [LeaveRing, Close]);
-            let first =
-                |is_it: fn(Option<Signal>) -> bool| (0..).find(|&ms| is_it(node.signal(at(ms))));
+            let first = |is_it: fn(Option<Signal>) -> bool| {
+                (0..60_000).find(|&ms| is_it(node.signal(at(ms))))
+            };
             assert_eq!(first(|it| it.is_some()), Some(terminate_ms));
             assert_eq!(first(|it| it == Some(Signal::Kill)), Some(kill_ms));
         }

@@ -89,7 +89,7 @@ impl Net {
                         answer.map_or(Reply::Silent, Reply::Answer)
                     };
                     self.with(from, |it, now| {
-                        it.on_reply(now, &call.to, call.round, reply)
+                        it.on_reply(now, &call.to, call.round, reply);
                     });
                 }
             }

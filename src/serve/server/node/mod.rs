@@ -258,12 +258,8 @@ impl Node {
         let gate = Arc::new(parts.peer_gate(&config, trust.peers));
         let peers = Peers::new(Arc::clone(&gate), Arc::clone(&router), parts.relay.key());
         let peers = Arc::new(peers);
-        let driver = GossipDriver::new(
-            membership,
-            config.seeds.clone(),
-            Arc::clone(&gate),
-            parts.host(),
-        );
+        let seeds = config.seeds.clone();
+        let driver = GossipDriver::new(membership, seeds, Arc::clone(&gate), parts.host());
 
         let metrics = Arc::clone(&router.counters().shared);
         // Start the partition map, and assemble the node. From here on, dropping it stops its
