@@ -16,6 +16,8 @@ readings! {
         counter keyless_upgrades: Counter,
         /// Total number of WebSockets that this node closed, because of a move or a stop.
         counter moved: Counter,
+        /// Total number of keys whose state this node's app has taken over from another.
+        counter handoffs_received: Counter,
         /// Total number of times that this node's app did not let go of a key when asked.
         counter handoffs_refused: Counter,
         /// Total number of times that a key stayed on this node, because no other app took its state.

@@ -47,7 +47,7 @@ pub async fn tend(node: &Arc<Forwarder>) {
                 Step::Report(notice) => log.record(node, &notice),
                 // This blocks, but a node that is stopping must not exit first.
                 Step::Spill(name, state) => spill(me, &name, &state),
-                step => drop(node.tasks.spawn(perform(Arc::clone(node), step))),
+                step => node.tasks.spawn(perform(Arc::clone(node), step)),
             }
         }
         if left.is_none() || logged_at.elapsed() >= PROGRESS_INTERVAL {
@@ -170,6 +170,7 @@ impl Log {
         let text = |name| String::from_utf8_lossy(name).into_owned();
         match notice {
             Notice::Moved(duration) => metrics.handoff_durations.record(*duration),
+            Notice::Arrived => metrics.counts.handoffs_received.inc(),
             Notice::Refused(name, reason) => {
                 metrics.counts.handoffs_refused.inc();
                 if let Some(count) = self.refusals.allow() {

@@ -14,6 +14,9 @@ use crate::rules::holds::table::State;
 use crate::rules::member::ProcessId;
 use crate::rules::target::Key;
 
+/// How long a stranded state holds up the other keys of a stopping node. Docker allows 10 s in all.
+const SKIP_AFTER: Duration = Duration::from_secs(5);
+
 #[derive(Debug)]
 pub struct Move {
     key: Key,
@@ -308,7 +311,7 @@ impl Holds {
                 };
                 it.is_stranded = true;
                 this.report(Notice::Stranded(this.name_of(it.key), reason));
-                if !this.may_retry(now, it) {
+                if !this.may_retry(now, it) || this.may_skip(now, it) {
                     return this.abandon(it, state);
                 }
                 let taker = this.taker(it.key, &state).filter(|_| !may_be_back);
@@ -379,11 +382,23 @@ impl Holds {
         !self.handoffs.has_given_up
     }
 
+    /// Returns whether a stopping node should give up a stranded state, so that its other keys can
+    /// move. If the next ones are stranded too, the fault is the apps', and it asks about no more.
+    fn may_skip(&mut self, now: Duration, it: &Move) -> bool {
+        let handoffs = &mut self.handoffs;
+        !handoffs.queue.is_empty()
+            && handoffs
+                .blocked_since
+                .is_some_and(|at| now >= at + SKIP_AFTER)
+            && it.closed_at < *handoffs.skipped_at.get_or_insert(now)
+    }
+
     /// Ends the hold, and tells the next holder.
     fn let_go(&mut self, now: Duration, it: &mut Move, to: Option<ProcessId>) -> Option<Stage> {
         self.table.remove(it.key);
         self.report(Notice::Moved(now.saturating_sub(it.closed_at)));
-        (self.handoffs.blocked_since, it.is_stranded) = (None, false);
+        (self.handoffs.blocked_since, self.handoffs.skipped_at) = (None, None);
+        it.is_stranded = false;
         to.map(Stage::Confirming)
     }
 

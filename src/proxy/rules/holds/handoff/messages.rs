@@ -15,7 +15,7 @@ pub const STATE_BYTES_MAX: usize = 64 * 1024 * 1024;
 pub type Name = Bytes;
 
 /// What an app had in memory for a key.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub struct KeyState {
     pub content_type: Option<Bytes>,
     pub body: Bytes,
@@ -98,6 +98,8 @@ pub enum Step {
 pub enum Notice {
     /// The app has let go of a key, which was closed for this long.
     Moved(Duration),
+    /// The app has taken over a key's state from another.
+    Arrived,
     /// The app has not let go of a key, for this reason.
     Refused(Name, String),
     /// A key stays, because its owner does not take it or its state is too large.

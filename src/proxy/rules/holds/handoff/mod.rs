@@ -62,6 +62,8 @@ pub(super) struct Handoffs {
     is_stopping: bool,
     /// Since when a stopping node has been waiting, without any key having moved.
     blocked_since: Option<Duration>,
+    /// When it first wrote a stranded state to a file to go on, unless a key has moved since.
+    skipped_at: Option<Duration>,
     /// Whether it has left its remaining keys to the app's exit.
     has_given_up: bool,
 }

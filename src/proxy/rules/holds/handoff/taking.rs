@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::messages::{AppReply, KeyState, Message, Step, Subject, Ticket, Verdict};
+use super::messages::{AppReply, KeyState, Message, Notice, Step, Subject, Ticket, Verdict};
 use super::queue::Reason;
 use super::{MOVES_MAX, RETRY_DELAY};
 use crate::rules::holds::Holds;
@@ -66,8 +66,11 @@ impl Holds {
                     let mut verdict = Some(self.consider(now, message));
                     if verdict.take_if(|it| *it == Verdict::Yes).is_some() {
                         self.table.receive(now, key, name.as_bytes(), *is_parked);
-                        let stage = Stage::Putting;
-                        self.handoffs.arrivals.insert(key, Arrival { giver, stage });
+                        let arrival = Arrival {
+                            giver,
+                            stage: Stage::Putting,
+                        };
+                        self.handoffs.arrivals.insert(key, arrival);
                         let put = Step::Put(Ticket::Arrival(key), self.name_of(key), state);
                         self.handoffs.steps.push(put);
                     }
@@ -169,6 +172,7 @@ impl Holds {
     fn admit(&mut self, key: Key) {
         self.handoffs.arrivals.remove(&key);
         self.table.unpin(key, !self.is_closed);
+        self.report(Notice::Arrived);
         if self.owner_of(key) != Some(self.view.me.process) || self.handoffs.is_stopping {
             // It moves on if it is idle, or if this node is stopping.
             self.want(key, Reason::Idle);
