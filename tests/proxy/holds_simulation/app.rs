@@ -27,6 +27,8 @@ pub struct App {
 struct Usage {
     connections: usize,
     closed_at: Duration,
+    /// How many requests the room has served, on any instance.
+    state: u64,
 }
 
 impl App {
@@ -40,7 +42,8 @@ impl App {
             exits_at: Duration::MAX,
             save_time: world.up_to_one_of(&[50, 2000, 8000]),
             kill_time: world.up_to(ms(50)),
-            unload_time: (world.settings.mode != Mode::Command).then_some(delay),
+            unload_time: (!matches!(world.settings.mode, Mode::Command | Mode::Cooperating))
+                .then_some(delay),
             rooms: BTreeMap::new(),
         }
     }
@@ -60,8 +63,27 @@ impl App {
         });
     }
 
-    pub fn open(&mut self, room: Room) {
-        self.rooms.entry(room).or_default().connections += 1;
+    /// Returns the room's new state.
+    pub fn open(&mut self, room: Room) -> u64 {
+        let usage = self.rooms.entry(room).or_default();
+        usage.connections += 1;
+        usage.state += 1;
+        usage.state
+    }
+
+    pub fn delete(&mut self, room: Room) -> Option<u64> {
+        let usage = self.rooms.remove(&room)?;
+        assert_eq!(usage.connections, 0, "room {room} is unloaded while in use");
+        Some(usage.state)
+    }
+
+    pub fn put(&mut self, room: Room, state: u64) {
+        self.delete(room);
+        self.rooms.entry(room).or_default().state = state;
+    }
+
+    pub fn rooms(&self) -> impl Iterator<Item = Room> {
+        self.rooms.keys().copied()
     }
 
     pub fn close(&mut self, now: Duration, room: Room) {

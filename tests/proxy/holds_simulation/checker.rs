@@ -18,6 +18,31 @@ pub struct Checker {
     /// How many of the requests of [`probe`] have yet to reach an app.
     probes: usize,
     last_hosts: BTreeMap<Room, Host>,
+    /// With `--handoff-path`, the machines whose processes may end with a room's state.
+    pub may_lose: BTreeSet<Host>,
+    /// Each room's latest state, and whether that may have been lost since.
+    states: BTreeMap<Room, (u64, bool)>,
+}
+
+/// A request has found all of its room's state.
+pub fn on_state(world: &mut World, room: Room, state: u64) {
+    let before = world.checker.states.insert(room, (state, false));
+    let (latest, may_be_lost) = before.unwrap_or_default();
+    if world.settings.mode == Mode::Cooperating && state != latest + 1 {
+        assert!(may_be_lost, "room {room} went from {latest} to {state}");
+        *world.counts.entry("lost state").or_default() += 1;
+    }
+}
+
+/// Notes that a process has ended with a room's state.
+pub fn on_loss(world: &mut World, host: Host, room: Room) {
+    if world.settings.mode == Mode::Cooperating {
+        assert!(
+            world.checker.may_lose.contains(&host),
+            "n{host} has lost room {room}"
+        );
+        world.checker.states.entry(room).or_default().1 = true;
+    }
 }
 
 /// No key is on two running apps. `--stateless` promises that only without faults.

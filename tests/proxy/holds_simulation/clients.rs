@@ -136,7 +136,7 @@ fn step(world: &mut World, request: Request, search: Search, pause: Option<Durat
         }
     });
     world.after(pause.unwrap_or_default(), request.entry, move |world| {
-        offer(world, id)
+        offer(world, id);
     });
 }
 
@@ -190,7 +190,7 @@ fn unreachable(is_member: bool) -> Refusal {
 }
 
 /// Returns whether a node can pass bytes to its app.
-fn reaches_app(world: &World, pid: Pid) -> bool {
+pub fn reaches_app(world: &World, pid: Pid) -> bool {
     let node = &world.nodes[pid];
     let machine = &world.machines[node.host];
     node.lease_end()
@@ -277,11 +277,12 @@ fn reach_app(world: &mut World, id: u64) {
     }
     let host = world.nodes[holder].host;
     checker::on_served(world, host, request);
-    world.machines[host]
-        .app
-        .as_mut()
-        .expect("it listens")
-        .open(request.room);
+    let name = request.room.to_string();
+    assert!(with_holds(world, holder, |it, _| it
+        .set_name(key(request.room), name.as_bytes())));
+    let app = world.machines[host].app.as_mut().expect("it listens");
+    let state = app.open(request.room);
+    checker::on_state(world, request.room, state);
     world
         .clients
         .connections
@@ -317,7 +318,7 @@ fn end(world: &mut World, id: u64) {
     }
     if world.now < ends_at && kind == Kind::Stream {
         world.after(ms(50), None, move |world| {
-            connect(world, room, kind, ends_at)
+            connect(world, room, kind, ends_at);
         });
     }
 }

@@ -12,7 +12,7 @@ use ringpost_proxy::rules::view::{Snapshot, View};
 
 use crate::network::{self, Call};
 use crate::world::{Pid, World, ms, secs};
-use crate::{clients, node};
+use crate::{clients, handoffs, node};
 
 const HOLDS_TICK: Duration = ms(250);
 const ASK_TIMEOUT: Duration = secs(5);
@@ -88,6 +88,8 @@ pub fn follow(world: &mut World, pid: Pid, snapshot: Snapshot) {
 pub fn poll(world: &mut World, pid: Pid) {
     if world.now >= world.nodes[pid].holder.tends_at {
         tend(world, pid);
+    } else {
+        handoffs::tend(world, pid);
     }
 }
 
@@ -106,6 +108,7 @@ pub fn tend(world: &mut World, pid: Pid) {
     }
     world.nodes[pid].holder.tends_at =
         world.now + retry_in.map_or(HOLDS_TICK, |it| it.min(HOLDS_TICK));
+    handoffs::tend(world, pid);
     for ask in asks {
         let question = ask.question.clone();
         let answer = move |world: &mut World, callee| {
@@ -151,6 +154,6 @@ pub fn call<T: 'static>(
         is_meant.then(|| handle(world, pid))
     };
     call.send(world, admit, move |world, result| {
-        finish(world, result.ok().flatten())
+        finish(world, result.ok().flatten());
     });
 }

@@ -10,7 +10,7 @@ use ringpost_proxy::rules::roster::Memory;
 use crate::app::App;
 use crate::settings::{DRIFT_MAX, Mode, Settings};
 use crate::world::{Host, Pid, World, secs};
-use crate::{checker, clients, node};
+use crate::{checker, clients, handoffs, node};
 
 /// These are the keeper's.
 const RESTART_INTERVAL: Duration = secs(1);
@@ -126,7 +126,9 @@ pub fn kill(world: &mut World, host: Host, power: Power) {
     set_power(world, host, power);
     if let Some(pid) = world.machines[host].node.take() {
         clients::on_exit(world, pid);
+        handoffs::on_exit(world, pid);
     }
+    handoffs::on_app_exit(world, host);
     world.machines[host].app = None;
 }
 
@@ -137,6 +139,7 @@ pub fn crash_app(world: &mut World, host: Host) {
 }
 
 fn remove_app(world: &mut World, host: Host) {
+    handoffs::on_app_exit(world, host);
     if world.machines[host].app.take().is_some()
         && let Some(pid) = world.machines[host].node
     {
@@ -152,6 +155,7 @@ pub fn end_node(world: &mut World, pid: Pid, has_crashed: bool) {
     let host = world.nodes[pid].host;
     world.machines[host].node = None;
     clients::on_exit(world, pid);
+    handoffs::on_exit(world, pid);
     let (machine, node) = (&mut world.machines[host], &world.nodes[pid]);
     let (now, is_stopping) = (machine.clock(world.now), node.lifecycle.is_stopping());
     match &mut machine.keeper {

@@ -7,6 +7,7 @@
 mod app;
 mod checker;
 mod clients;
+mod handoffs;
 mod holder;
 mod machine;
 mod network;
@@ -14,6 +15,7 @@ mod node;
 mod operations;
 mod scenarios;
 mod settings;
+mod transfers;
 mod world;
 
 use std::ops::RangeInclusive;

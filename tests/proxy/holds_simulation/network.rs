@@ -112,7 +112,7 @@ impl Call {
         };
         let (expire, deadline) = (finish.clone(), world.now + self.timeout);
         world.after(self.timeout, self.from, move |world| {
-            expire(world, Err(Failure::Silent))
+            expire(world, Err(Failure::Silent));
         });
         let respond = move |world: &mut World, callee: Result<Pid, Failure>| {
             let result = callee.map(|pid| handle(world, pid));
@@ -162,7 +162,7 @@ impl Call {
         };
         if world.now + pause < deadline {
             world.after(pause, None, move |world| {
-                self.arrive(world, deadline, backoff, respond)
+                self.arrive(world, deadline, backoff, respond);
             });
         }
     }

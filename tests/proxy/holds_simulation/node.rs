@@ -107,6 +107,7 @@ pub fn start(world: &mut World, host: Host, memory: Memory) -> Pid {
         resumes_at: Duration::ZERO,
         lifecycle: Lifecycle::new(Plan {
             runs_app: role == Role::Command,
+            has_handoff_path: settings.timing().has_handoff_path,
             drain_timeout: settings.drain_timeout,
             failover: settings.failover,
         }),
@@ -175,7 +176,7 @@ fn on_notice(world: &mut World, pid: Pid, notice: &Notice) {
             send(world, pid, Event::Expelled);
         }
         Notice::Added(it) => {
-            world.log(host, format_args!("adds {} {:?}", it.address, it.process()))
+            world.log(host, format_args!("adds {} {:?}", it.address, it.process()));
         }
         Notice::Forgotten(it) => {
             world.log(host, format_args!("forgets {}", it.address));
@@ -243,7 +244,7 @@ fn send_heartbeats(world: &mut World, pid: Pid) {
                 Ok(None) | Err(Failure::Silent) => Reply::Silent,
             };
             with_roster(world, pid, |it, now| {
-                it.on_reply(now, &call.to, call.round, reply)
+                it.on_reply(now, &call.to, call.round, reply);
             });
         });
     }
@@ -279,6 +280,7 @@ fn drive(world: &mut World, pid: Pid) {
         let node = &mut world.nodes[pid];
         let load = Load {
             has_busy_keys: node.holder.holds.has_busy_keys(),
+            is_handing_off: node.holder.holds.is_handing_off(),
             is_settled: node.holder.holds.is_settled(now),
             is_idle: world.clients.is_idle(pid),
         };
@@ -292,6 +294,7 @@ fn drive(world: &mut World, pid: Pid) {
                 world.machines[host].app = Some(App::start(world));
             }
             Action::LeaveRing => with_roster(world, pid, |roster, _| roster.drain()),
+            Action::HandOffAll => holder::with_holds(world, pid, |holds, _| holds.hand_off_all()),
             Action::Close => {
                 world.nodes[pid].holder.is_closed = true;
                 holder::with_holds(world, pid, |holds, _| holds.close());

@@ -20,12 +20,12 @@ fn default_times(settings: &mut Settings) {
     (settings.rebalance, settings.stall_max) = (None, ms(0));
 }
 
-fn any_host(world: &mut World) -> Host {
+pub fn any_host(world: &mut World) -> Host {
     world.rng.random_range(world.hosts())
 }
 
 /// Lets some time pass, often so little that steps overlap.
-fn wait(world: &mut World) {
+pub fn wait(world: &mut World) {
     let gap = world.up_to_one_of(&[0, 50, 1000, 5000, 20_000, 30_000]);
     world.run(gap);
 }
@@ -128,7 +128,7 @@ fn every_key_serves_again_after_overlapping_faults() {
     expect(&counts, &["DNS outage", "failed request"]);
 }
 
-fn inject_fault(world: &mut World) {
+pub fn inject_fault(world: &mut World) {
     let host = any_host(world);
     // A seed that starts afresh finds a ring only if that is at a seed's address and is not refused,
     // or if it calls. Otherwise it starts a second one.

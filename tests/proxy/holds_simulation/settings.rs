@@ -22,6 +22,8 @@ pub enum Mode {
     Declared,
     /// `--upstream` with `--handoff-delay`.
     Sidecar,
+    /// A command with `--handoff-path`, which has its rooms only in memory.
+    Cooperating,
     /// A command with `--stateless`.
     Stateless,
 }
@@ -45,6 +47,8 @@ pub struct Settings {
     pub latency_max: Duration,
     /// The longest that load holds up a view, a question or an offer. Heartbeats have their own thread.
     pub stall_max: Duration,
+    /// How likely an app is to refuse a call to its handoff route, and to break one.
+    pub refusal_odds: f64,
 }
 
 impl Settings {
@@ -71,6 +75,7 @@ impl Settings {
             drain_timeout: secs(one_of(&[0, 0, 3])),
             latency_max: ms(one_of(&[1, 5, 15])),
             stall_max: ms(one_of(&[0, 50, 300])),
+            refusal_odds: 0.0,
         }
     }
 
@@ -78,7 +83,11 @@ impl Settings {
         Timing {
             handoff_delay: self.handoff_delay * u32::from(self.mode != Mode::Stateless),
             rebalance: self.rebalance.filter(|_| self.mode != Mode::Command),
-            awaits_exit: matches!(self.mode, Mode::Command | Mode::Declared),
+            awaits_exit: matches!(
+                self.mode,
+                Mode::Command | Mode::Declared | Mode::Cooperating
+            ),
+            has_handoff_path: self.mode == Mode::Cooperating,
         }
     }
 
