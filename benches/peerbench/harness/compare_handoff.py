@@ -1,4 +1,4 @@
-"""Compares what scaling and deploys cost a stateful app behind `ringpost proxy`, nginx and HAProxy."""
+"""Compares what scaling, deploys and failures cost a stateful app behind `ringpost proxy`, nginx and HAProxy."""
 
 import asyncio
 import sys
@@ -9,7 +9,7 @@ from contextlib import closing
 from functools import partial
 from http.client import HTTPConnection
 
-from . import BenchError, machine, report, room_app
+from . import BenchError, compare_failures, machine, report, room_app
 from .balancers import BALANCERS, Direct, HAProxy, Nginx, Ringpost
 from .cluster import TIMEOUT_SECONDS
 from .proxies import choose
@@ -73,8 +73,7 @@ def _under_load(cluster, options, *steps, one_sleeps=False):
     clients = Clients(cluster, options.rooms, one_sleeps)
     asyncio.run(clients.run(change))
     cluster.stop(list(deployment.apps.values()))
-    saved = {room: room_app.load(deployment.store, room) for room in clients.rooms}
-    lost = sum(len(updates.difference(saved[room])) for room, updates in clients.acknowledged.items())
+    lost = len(clients.missing_from(deployment.store))
     return {
         "acknowledged": sum(map(len, clients.acknowledged.values())),
         "lost": lost,
@@ -172,10 +171,11 @@ OMITTED = {
 
 
 def add_options(parser):
-    parser.set_defaults(runs=3, minutes=6, warmup=2, seconds=8)
+    parser.set_defaults(runs=3, minutes=7.75, warmup=2, seconds=8)
     parser.add_argument("--systems", nargs="+", choices=BALANCERS, help="systems to measure")
     parser.add_argument("--rooms", type=int, default=120, help="number of rooms, with two clients each")
     parser.add_argument("--holds", type=int, default=100_000, help="number of idle holds, up to the default")
+    parser.add_argument("--only-failures", action="store_true", help="run only the partition and the lost machine")
 
 
 def _rebalance_flags(options: Namespace) -> list[str]:
@@ -197,6 +197,13 @@ def _case(product, measurement, size, options):
 
 
 def main(options):
+    start = time.monotonic()
+    failures, paragraphs = compare_failures.measure(options)
+    if options.only_failures:
+        report.publish(options, compare_failures.SECTION, paragraphs)
+        failures.check()
+        return
+
     products, skipped = choose(BALANCERS, options.systems)
     cases = {
         (measurement, product): _case(product, measurement, size, options)
@@ -208,9 +215,10 @@ def main(options):
     # Creating holds takes all the CPU that it can get, so it runs alone, and only once.
     busy = [case for case in cases.values() if case.measurement is idle_holds]
     results = Results()
-    results.run_rounds([control, *(case for case in cases.values() if case not in busy)], options, AT_ONCE)
     for case in busy:
         results.run(case, options)
+    remaining = Namespace(**vars(options) | {"minutes": options.minutes - (time.monotonic() - start) / 60})
+    results.run_rounds([control, *(case for case in cases.values() if case not in busy)], remaining, AT_ONCE)
 
     def cell(case, figure):
         return report.cell(results.spread(case, figure))
@@ -232,9 +240,11 @@ def main(options):
         "- Updates that a killed app had not saved are lost behind any proxy, and are not counted.",
     ]
     table = report.table(["Stateful app", *(program.name for program in programs)], rows)
-    report.publish(
-        options, "handoff", [table, "\n".join(notes + report.conditions(results, programs, options) + skipped)]
-    )
+    notes += report.conditions(results, programs, options) + skipped
+    # A section within this one, so that `--only-failures` can replace it.
+    inner = report.section(compare_failures.SECTION, "\n\n".join(paragraphs))
+    report.publish(options, "handoff", [table, "\n".join(notes), inner])
     results.check()
+    failures.check()
     if control in results.problems:
         raise BenchError("the control failed, so the other results mean nothing")

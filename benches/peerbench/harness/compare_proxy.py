@@ -17,8 +17,8 @@ from .systems import System
 KEYS = 600
 # Keys to connect before a node is killed. They reconnect one at a time, so more would add delay.
 FAILOVER_KEYS = 60
-# Longer than a Ringpost node holds a request that it cannot forward yet.
-HANDSHAKE_TIMEOUT_SECONDS = 15
+# Longer than a Ringpost node holds a request for a killed node's key.
+HANDSHAKE_TIMEOUT_SECONDS = 30
 # Enough connections to keep a proxy busy with small requests, and with large ones.
 SMALL_LOAD = {"users": 32}
 LARGE_LOAD = {"users": 2, "bytes": 2**20}

@@ -74,12 +74,12 @@ class NodeAddresses(NamedTuple):
     admin: Address
 
 
-def start_ringpost(cluster, node, app, seeds, flags):
+def start_ringpost(cluster, node, app, seeds, flags, launcher=()):
     """Without seeds, the node starts a ring at once. As its own seed, it would wait for others."""
     ports = [f"--listen={node.client}", f"--peer-listen={node.peer}", f"--admin-listen={node.admin}"]
     command = [os.environ["RINGPOST_BIN"], "proxy", f"--upstream={app}", "--key=query:key", "--threads=1"]
     join = [f"--seeds={','.join(map(str, seeds))}"] if seeds else []
-    return cluster.start_server(*command, *ports, *join, *flags)
+    return cluster.start_server(*launcher, *command, *ports, *join, *flags)
 
 
 def wait_for_ring(cluster, admin, is_complete):
@@ -223,7 +223,7 @@ class HAProxy:
         return start_haproxy(self.cluster, bind, "".join(servers) + self.tuning, *flags)
 
 
-def start_haproxy(cluster, bind, more_config, *flags):
+def start_haproxy(cluster, bind, more_config, *flags, launcher=()):
     config = f"""
         global
             nbthread 1
@@ -242,7 +242,7 @@ def start_haproxy(cluster, bind, more_config, *flags):
             hash-type consistent
     """
     path = cluster.write(f"{len(cluster.servers)}.cfg", f"{config}{more_config}\n")
-    return cluster.start_server("haproxy", "-db", "-f", path, *flags)
+    return cluster.start_server(*launcher, "haproxy", "-db", "-f", path, *flags)
 
 
 PROXIES = {"ringpost": Ringpost, "nginx": Nginx, "haproxy": HAProxy}

@@ -45,13 +45,22 @@ def _origin(options):
     return f"built with `{options.built_with}`" if options.built_with else "supplied in `RINGPOST_BIN`"
 
 
+def _markers(name: str) -> tuple[str, str]:
+    return f"<!-- begin {name} -->", f"<!-- end {name} -->"
+
+
+def section(name: str, text: str) -> str:
+    begin, end = _markers(name)
+    return f"{begin}\n\n{text}\n\n{end}"
+
+
 def replace_section(document, name, text):
-    begin, end = f"<!-- begin {name} -->", f"<!-- end {name} -->"
+    begin, end = _markers(name)
     before, _, rest = document.partition(begin)
     _, found, after = rest.partition(end)
     if not found:
         raise BenchError(f"the document is missing {begin} or {end}")
-    return f"{before}{begin}\n\n{text}\n\n{end}{after}"
+    return f"{before}{section(name, text)}{after}"
 
 
 def publish(options, name, paragraphs):

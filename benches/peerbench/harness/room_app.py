@@ -9,6 +9,7 @@ With `on-exit`, it never unloads a room, and saves only on SIGTERM.
 
 import asyncio
 import base64
+import fcntl
 import hashlib
 import os
 import re
@@ -46,11 +47,27 @@ def load(store, room):
     return (store / room).read_bytes().split() if (store / room).exists() else []
 
 
+def was_split(store: Path, room: str) -> bool:
+    """Returns whether two instances ever had a room in memory at the same time."""
+    return (store / f"{room}.split").exists()
+
+
+def _watch(store: Path, room: str) -> int:
+    """Returns a file to close when the room is unloaded. Its lock only detects a second copy, and stops nothing."""
+    lock = os.open(store / f"{room}.lock", os.O_CREAT | os.O_RDWR)
+    try:
+        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        (store / f"{room}.split").touch()
+    return lock
+
+
 class App:
     def __init__(self, store, saves_early):
         self.store = store
         self.saves_early = saves_early
         self.rooms = {}
+        self.locks = {}
         self.sockets = Counter()
 
     async def run(self, host, port):
@@ -87,6 +104,7 @@ class App:
 
     async def _join(self, room, reader, writer):
         if room not in self.rooms:
+            self.locks[room] = _watch(self.store, room)
             self.rooms[room] = load(self.store, room)
         self.sockets[room] += 1
         try:
@@ -102,6 +120,7 @@ class App:
             if self.saves_early and not self.sockets[room]:
                 self._save([room])
                 del self.rooms[room]
+                os.close(self.locks.pop(room))
 
 
 if __name__ == "__main__":
