@@ -49,11 +49,12 @@ impl Network {
 }
 
 pub fn address(host: Host) -> Address {
-    format!("n{host}").into()
+    format!("n{host}.internal:7101").into()
 }
 
 pub fn host_at(address: &str) -> Host {
-    address[1..].parse().expect("a machine's address")
+    let (number, _) = address[1..].split_once('.').expect("a machine's address");
+    number.parse().expect("a number")
 }
 
 /// Looks up the seeds. While the resolver fails, a process keeps its `previous` addresses.

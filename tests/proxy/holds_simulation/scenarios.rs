@@ -1,5 +1,7 @@
 //! The tests. Whatever else each one checks, no key may ever be on two running apps.
 
+use std::time::Duration;
+
 use rand::RngExt as _;
 use ringpost_proxy::rules::failover::Failover;
 use ringpost_proxy::rules::roster::DismissError;
@@ -90,6 +92,26 @@ fn every_key_serves_again_after_crashes() {
             "successor",
         ],
     );
+}
+
+#[test]
+fn every_key_serves_again_after_all_nodes_have_crashed() {
+    let counts = simulate(any_settings, |world| {
+        start_cluster(world);
+        world.checker.has_faults = true;
+        for host in world.hosts() {
+            // A sidecar's app outlives it.
+            if world.machines[host].role == Role::Sidecar {
+                crash_node(world, host);
+            } else {
+                machine::kill(world, host, Power::Off);
+            }
+            world.machines[host].restart_delay = Some(world.up_to_one_of(&[0, 8000]));
+        }
+        world.run(secs(8));
+        heal(world);
+    });
+    expect(&counts, &["node crash", "killed container", "new ring"]);
 }
 
 #[test]
@@ -207,7 +229,7 @@ fn a_five_second_outage_of_the_whole_network_restarts_nothing() {
 }
 
 /// Loses or isolates this many machines, and checks the time until their keys serve again.
-fn lose_minority(world: &mut World, count: usize) {
+fn lose_minority(world: &mut World, count: usize, limit: Duration) {
     world.checker.has_faults = true;
     let (minority, mut majority) = split(world, count);
     world.checker.protected.extend(&majority);
@@ -222,7 +244,7 @@ fn lose_minority(world: &mut World, count: usize) {
         }
     }
     // A sidecar's holds outlast it by its delay, on a clock that may be slow.
-    let limit = secs(16) + world.settings.linger().mul_f64(1.0 + 2.0 * DRIFT_MAX);
+    let limit = limit + world.settings.linger().mul_f64(1.0 + 2.0 * DRIFT_MAX);
     let patience = ms(200);
     world.run(limit.saturating_sub(patience));
     majority.truncate(7);
@@ -238,7 +260,7 @@ fn the_keys_of_a_lost_minority_serve_again_within_sixteen_seconds() {
     let counts = simulate(configure, |world| {
         start_cluster(world);
         let count = world.rng.random_range(1..=(world.machines.len() - 1) / 2);
-        lose_minority(world, count);
+        lose_minority(world, count, secs(16));
         heal(world);
     });
     expect(
@@ -293,7 +315,8 @@ fn two_hundred_nodes_form_a_ring_and_survive_the_loss_of_a_tenth() {
     let counts = run_seeds(1..=1, configure, |world| {
         world.hosts().for_each(|host| machine::start(world, host));
         settle(world, &all(world));
-        lose_minority(world, 20);
+        // In a cluster of this size, heartbeats are never early, and views are 2 s apart.
+        lose_minority(world, 20, secs(19));
         heal(world);
     });
     expect(&counts, &["expiry", "handoff"]);
