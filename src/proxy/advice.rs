@@ -21,7 +21,7 @@ pub fn waiting_for(member: &Member) -> Option<String> {
     (member.link >= Link::Late).then(|| {
         format!(
             "keys are waiting for {name}, which does not answer this node. If its machine is gone \
-             for good and they keep waiting, run `ringpost remove {address}`"
+             for good, and not merely cut off from this one, run `ringpost remove {address}`"
         )
     })
 }

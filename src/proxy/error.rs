@@ -37,7 +37,8 @@ pub enum Error {
     Forbidden(&'static str),
     #[error(
         "this is a proxy node, whose admin port serves only /v1/keys/KEY/PATH, /v1/all/PATH, \
-         /v1/cluster, /v1/log-filter, /locate, /metrics, /healthz and /readyz"
+         /v1/cluster, /v1/cluster/members/ADDRESS, /v1/log-filter, /locate, /metrics, /healthz \
+         and /readyz"
     )]
     NotFound,
     #[error("cannot remove {0}: {1}")]

@@ -22,6 +22,9 @@ use crate::wire::encode;
 use crate::wire::proto::Frame;
 use crate::wire::proto::roster_client::RosterClient;
 
+/// A first answer lists a day's removals, at about 60 bytes each. This is for 50 in every second.
+const ANSWER_BYTES_MAX: usize = 256 * 1024 * 1024;
+
 /// The stream to one address, which is locked during a call. `None` if none is open.
 type Slot = Arc<tokio::sync::Mutex<Option<Line>>>;
 
@@ -145,7 +148,8 @@ impl Lines {
 
     async fn dial(&self, address: &str, first: Frame) -> Result<(Line, Answer), Status> {
         let connector = Connector::new(&self.gate, None);
-        let mut client = RosterClient::new(Channel::new(&endpoint(address)?, connector.clone()));
+        let client = RosterClient::new(Channel::new(&endpoint(address)?, connector.clone()));
+        let mut client = client.max_decoding_message_size(ANSWER_BYTES_MAX);
         let (heartbeats, queue) = mpsc::channel(1);
         heartbeats.try_send(first).expect("the queue is empty");
         let mut request = Request::new(ReceiverStream::new(queue));

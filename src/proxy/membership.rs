@@ -62,6 +62,7 @@ impl Membership {
         let snapshot = roster.take_snapshot().expect("the first is news");
         reports.send_replace(Report {
             memory: roster.memory(),
+            failover: config.failover,
             ..Report::default()
         });
         Arc::new(Self {
@@ -184,7 +185,7 @@ impl Membership {
                     Proof::Goodbye => info!(%node, peer, "{id} has left the cluster"),
                     Proof::Successor => info!(%node, peer, "{id} has restarted"),
                     Proof::Hearsay => {
-                        info!(%node, peer, "{id} has been removed, according to a peer")
+                        info!(%node, peer, "{id} has been removed, according to a peer");
                     }
                     Proof::Operator => warn!(%node, peer, "{id} has been removed by an operator"),
                     Proof::Expiry => warn!(%node, peer, "{id} is down: its lease has run out"),

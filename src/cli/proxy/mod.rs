@@ -84,7 +84,7 @@ async fn run_keeper(
         }
     };
     tokio::select! {
-        code = keeper::keep(peer_port, config.failover, received) => Ok(code.map_err(cannot_start)?.into()),
+        code = keeper::keep(peer_port, received) => Ok(code.map_err(cannot_start)?.into()),
         code = ordering => code,
     }
 }

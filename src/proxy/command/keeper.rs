@@ -14,7 +14,6 @@ use tracing::{error, info};
 
 use super::descendants::{Descendants, exit_code};
 use super::link::{self, Deadline, Order, Report};
-use crate::rules::failover::Failover;
 use crate::rules::lifecycle::Ending;
 use crate::rules::roster::Memory;
 
@@ -28,13 +27,11 @@ const RESTART_INTERVAL: Duration = Duration::from_secs(1);
 /// Runs nodes with this process's command line, until one stops. Returns the app's exit code.
 pub async fn keep(
     peer_port: TcpListener,
-    failover: Failover,
     orders: mpsc::UnboundedReceiver<Order>,
 ) -> io::Result<u8> {
     let mut keeper = Keeper {
         descendants: Descendants::adopt()?,
         peer_port,
-        failover,
         orders,
         origin: Instant::now(),
         is_stopping: false,
@@ -68,7 +65,6 @@ pub async fn keep(
 struct Keeper {
     descendants: Descendants,
     peer_port: TcpListener,
-    failover: Failover,
     orders: mpsc::UnboundedReceiver<Order>,
     origin: Instant,
     is_stopping: bool,
@@ -152,7 +148,7 @@ impl Keeper {
         let closed_at = lease_end
             .min(Instant::now())
             .saturating_duration_since(self.origin);
-        let forced = Ending::forced(closed_at, self.failover);
+        let forced = Ending::forced(closed_at, report.failover);
         loop {
             let now = self.origin.elapsed();
             let is_urgent = report.is_expelled || self.aborted_at.is_some();

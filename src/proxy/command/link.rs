@@ -24,6 +24,7 @@ use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::time::Instant;
 
 use super::Family;
+use crate::rules::failover::Failover;
 use crate::rules::roster::Memory;
 
 /// The environment variable that tells a process that it is a keeper's node.
@@ -48,6 +49,8 @@ pub struct Report {
     pub has_left: bool,
     /// When the keeper must fence it, in case it is frozen.
     pub lease_end: Option<Deadline>,
+    /// The node's own, because it has read the configuration later than the keeper.
+    pub failover: Failover,
     /// Whether the others have removed it, so that its app must get no chance to save.
     pub is_expelled: bool,
     pub memory: Memory,

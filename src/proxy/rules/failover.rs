@@ -11,6 +11,12 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failover(pub Option<Duration>);
 
+impl Default for Failover {
+    fn default() -> Self {
+        Self(Some(Self::DEFAULT))
+    }
+}
+
 impl Failover {
     pub const DEFAULT: Duration = Duration::from_secs(15);
     pub const MIN: Duration = Duration::from_secs(3);

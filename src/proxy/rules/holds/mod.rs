@@ -289,10 +289,13 @@ impl Holds {
 
     /// Answers another node's question, or returns `None` if that node is not in this one's view.
     ///
-    /// This node could otherwise gain a partition that it has given up, and not ask that node.
+    /// This node could otherwise gain a partition that it has given up, and not ask that node. One
+    /// that is still joining answers anyone, because it joins only once it knows every serving node.
     pub fn answer(&mut self, now: Duration, question: &Question) -> Option<Answer> {
         let view = &self.view;
-        view.member(question.from)?;
+        if view.member(question.from).is_none() && view.me.profile.has_joined() {
+            return None;
+        }
         self.table.expire(now);
         if question.is_first {
             self.claims.refresh(question.from);

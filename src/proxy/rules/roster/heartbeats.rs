@@ -20,8 +20,12 @@ impl Roster {
             return Duration::ZERO;
         };
         let count = u32::try_from(self.members.len()).unwrap_or(u32::MAX);
-        let beat = self.me.failover.beat();
+        let mut beat = self.me.failover.beat();
         let gap = beat.min(GAP_MIN + GAP_PER_MEMBER * count);
+        if self.state == State::Joining && self.seeds.has_balancer() {
+            // In step with a serving node's calls, a round robin would always pick this node.
+            beat /= 5;
+        }
         if self.is_eager {
             return sent_at + gap;
         }
@@ -178,6 +182,7 @@ impl Roster {
                 self.is_eager |=
                     acknowledges && cursor.is_some_and(|it| it.1 < heartbeat.removal_count);
             } else {
+                self.remember(&heartbeat.from);
                 self.follow(
                     &heartbeat.from.address,
                     process,
@@ -228,7 +233,10 @@ impl Roster {
                 self.on_answer(now, &mut round, address, answer, false)
             }
             Reply::Refused => Outcome::Refused,
-            Reply::Rejected(reason) => Outcome::Rejected(reason),
+            Reply::Rejected(reason) => {
+                self.seeds.excused.remove(address);
+                Outcome::Rejected(reason)
+            }
             _ => Outcome::Silent,
         };
         round.outcomes.insert(address.clone(), outcome);

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use super::members::entry;
 use super::round::{Outcome, Round};
 use super::seeds::Obstacle;
 use super::{Entry, Notice, Roster, State};
-use crate::rules::member::Status;
+use crate::rules::member::{Profile, Status};
 
 /// How many heartbeats old a node must be to start a ring.
 const START_BEATS: u32 = 3;
@@ -17,9 +18,24 @@ impl Roster {
     }
 
     /// Returns how old a node must be to start a ring. By then a running cluster has called it, and
-    /// the app of a sidecar that has crashed before it has let go.
+    /// the apps of sidecars that have crashed have let go.
     pub(super) fn start_age(&self) -> Duration {
-        (self.me.failover.beat() * START_BEATS).max(self.me.linger)
+        let lingers = self.members.values().map(|it| it.profile.linger);
+        let own = (self.me.failover.beat() * START_BEATS).max(self.me.linger);
+        lingers.fold(own, Duration::max)
+    }
+
+    /// Notes a caller that is serving. Even if it cannot be called, its ring must not get a rival.
+    pub(super) fn remember(&mut self, caller: &Profile) {
+        let is_known = self
+            .remembered
+            .iter()
+            .any(|it| it.process == caller.process());
+        if self.state == State::Joining && caller.has_joined() && !is_known {
+            let listing = Some(caller.address.clone()).filter(|it| self.seeds.lists(it));
+            self.remembered.push(entry(caller, listing));
+            self.has_changed = true;
+        }
     }
 
     pub(super) fn check_entry(&self, now: Duration, round: &Round) -> Result<(), Obstacle> {

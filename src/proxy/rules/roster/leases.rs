@@ -62,6 +62,10 @@ impl Roster {
         }
         let mut expired = Vec::new();
         for (index, member, expiry) in self.overdue(now, round) {
+            // It may have renewed its lease since the votes, if its own failover is shorter.
+            if now > round.sent_at + member.profile.failover.round() {
+                continue;
+            }
             let departed = self
                 .departures
                 .iter()

@@ -14,6 +14,8 @@ pub enum DismissError {
     Unknown,
     #[error("it is still running, and has just answered; to remove it, stop it with SIGTERM")]
     Running,
+    #[error("something is running there, and may have keys, but rejects this node: {0}")]
+    Rejecting(String),
 }
 
 impl Roster {
@@ -53,6 +55,12 @@ impl Roster {
             || entries.iter().any(is_calling)
         {
             return Err(DismissError::Running);
+        }
+        let outcomes = self.rounds.iter().flat_map(|it| &it.outcomes);
+        for (_, outcome) in outcomes.filter(|(address, _)| addresses.contains(address)) {
+            if let Outcome::Rejected(reason) = outcome {
+                return Err(DismissError::Rejecting(reason.clone()));
+            }
         }
         let is_known = |address: &Address| {
             self.seeds.lists(address)

@@ -7,7 +7,8 @@ use super::messages::Entry;
 use super::round::{Outcome, Round};
 use crate::rules::member::Address;
 
-/// How old a node must be to start a ring if a seed is a name. DNS needs time to list a new address.
+/// How old a node must be to start a ring if a seed is a name or a load balancer. Either needs time
+/// to lead to the other nodes.
 const NAMES_DELAY: Duration = Duration::from_secs(10);
 
 /// The seeds, as far as they have been resolved.
@@ -46,7 +47,7 @@ pub enum Obstacle {
     Unreached(Address),
     #[error(
         "the node is waiting for {0}, which does not answer but may have keys. If its machine is \
-         gone for good, run `ringpost remove {0}` at this node"
+         gone for good, and not merely cut off from this one, run `ringpost remove {0}` at this node"
     )]
     Silent(Address),
 }
@@ -65,6 +66,11 @@ pub struct Seeds {
 impl Seeds {
     pub fn is_empty(&self) -> bool {
         !self.list.has_names && self.list.addresses.is_empty()
+    }
+
+    /// Returns whether this node has reached itself only through an address that is not its own.
+    pub fn has_balancer(&self) -> bool {
+        self.has_reached_itself && self.own_listing.is_none()
     }
 
     pub fn lists(&self, address: &str) -> bool {
@@ -118,7 +124,8 @@ impl Seeds {
             Ok(())
         } else if !self.has_reached_itself {
             Err(Obstacle::NotASeed)
-        } else if age < age_min || self.list.has_names && age < NAMES_DELAY {
+        } else if age < age_min || (self.list.has_names || self.has_balancer()) && age < NAMES_DELAY
+        {
             Err(Obstacle::Searching)
         } else {
             Ok(())

@@ -15,6 +15,8 @@ struct Net {
     notices: Vec<(usize, Duration, Notice)>,
     seeds: SeedList,
     is_stateless: bool,
+    /// What a call across a cut gets.
+    cut_reply: Reply,
 }
 
 fn address(number: usize) -> Address {
@@ -39,6 +41,7 @@ impl Net {
             notices,
             seeds,
             is_stateless,
+            cut_reply: Reply::Silent,
         }
     }
 
@@ -81,7 +84,7 @@ impl Net {
                 for call in self.with(from, Roster::tick) {
                     let to = call.to[1..2].parse().unwrap();
                     let reply = if self.cuts.contains(&(from, to)) {
-                        Reply::Silent
+                        self.cut_reply.clone()
                     } else if to > self.rosters.len() {
                         Reply::Refused
                     } else {
@@ -252,4 +255,65 @@ fn stateless_nodes_forget_each_other_and_meet_again_without_being_fenced() {
         assert_eq!(net.when(number, start, is_fencing), None);
         assert_eq!(net.with(number, |it, _| it.members.len()), 1);
     }
+}
+
+#[test]
+fn a_restarted_seed_starts_no_ring_while_a_serving_node_that_it_cannot_call_is_calling() {
+    let mut net = Net::new(listed([1]), false);
+    net.start();
+    net.start();
+    net.run(5);
+    let mut me = profile(1, AppState::Starting);
+    (me.status, me.generation.0) = (Status::Joining, 99);
+    net.rosters[0] = (
+        Roster::new(me, false, listed([1]), Memory::default()),
+        net.now,
+    );
+    net.cuts.push((1, 2));
+    net.run(60);
+    assert_eq!(net.obstacle(1), Some(Obstacle::Silent(address(2))));
+    net.cuts.clear();
+    net.run(5);
+    assert_eq!(net.obstacle(1), None);
+}
+
+#[test]
+fn the_operator_cannot_excuse_a_seed_that_rejects_this_node() {
+    let mut net = Net::new(listed([1, 2]), false);
+    (net.cuts, net.cut_reply) = (vec![(1, 2)], Reply::Rejected("another cluster".into()));
+    net.start();
+    net.run(5);
+    let refusal = net.with(1, |it, now| it.dismiss(now, &[address(2)]));
+    assert_eq!(
+        refusal,
+        Err(DismissError::Rejecting("another cluster".into()))
+    );
+}
+
+#[test]
+fn a_witness_starts_no_ring_before_the_delay_of_a_sidecar_has_passed() {
+    let mut net = Net::new(listed([1, 2]), false);
+    net.start();
+    net.start();
+    net.rosters[1].0.me.linger = Duration::from_secs(30);
+    net.run(29);
+    assert!(net.obstacle(1).is_some() && net.obstacle(2).is_some());
+    net.run(3);
+    assert_eq!((net.obstacle(1), net.obstacle(2)), (None, None));
+}
+
+#[test]
+fn a_node_that_reaches_itself_through_a_load_balancer_keeps_trying_it_for_ten_seconds() {
+    let mut net = Net::new(listed([9]), false);
+    net.start();
+    let (roster, mut now, mut calls) = (&mut net.rosters[0].0, Duration::ZERO, 0);
+    while roster.obstacle().is_some() {
+        now += STEP;
+        for call in roster.tick(now) {
+            let answer = roster.on_heartbeat(now, &call.heartbeat).unwrap();
+            roster.on_reply(now, &call.to, call.round, Reply::Alias(answer));
+            calls += 1;
+        }
+    }
+    assert_eq!((now.as_secs(), calls / 10), (10, 5));
 }
