@@ -62,6 +62,7 @@ impl Membership {
         let snapshot = roster.take_snapshot().expect("the first is news");
         reports.send_replace(Report {
             memory: roster.memory(),
+            failover: config.failover,
             ..Report::default()
         });
         Arc::new(Self {
