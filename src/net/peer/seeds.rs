@@ -324,7 +324,7 @@ mod tests {
             outcome: Outcome::Resolved,
         };
         seeds
-            .seeds
+            .by_name
             .send_modify(|it| _ = it.get_mut("all:1").unwrap().update(resolution));
         for (address, reply) in replies {
             seeds.record(address.parse().unwrap(), reply);
