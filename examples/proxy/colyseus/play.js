@@ -6,10 +6,13 @@ import { Client } from "@colyseus/sdk";
 
 const [url, roomId] = process.argv.slice(2);
 const client = new Client(url);
-const room = await client.joinById(roomId ?? (await client.http.post("/games")).data.roomId);
+const id = roomId ?? (await client.http.post(`/games/${crypto.randomUUID()}`)).data.roomId;
+const room = await client.joinById(id);
+// By default, a player who has been here for less than 5 s does not reconnect.
+room.reconnection.minUptime = 0;
 console.log(`Joined ${room.roomId}. Press Enter to score.`);
 
-room.onStateChange((state) => console.log(state.scores.toJSON()));
+room.onStateChange((state) => console.log(state.players.toJSON()));
 room.onLeave((code) => {
   console.log(`Disconnected with code ${code}.`);
   process.exit();

@@ -1,14 +1,20 @@
-// Puts servers that know nothing of Ringpost through a scale-out and a rolling deploy, with default
-// flags and their own clients, and checks that every acknowledged edit is still there afterward.
+// Puts servers through a scale-out and a rolling deploy with their own clients, and checks that
+// every acknowledged edit is still there afterward. Some know nothing of Ringpost, and run with
+// default flags. The others have no database, and rely on `--handoff-path`.
 
 import assert from "node:assert/strict";
+import { setMaxListeners } from "node:events";
 import { test } from "node:test";
 import { setTimeout } from "node:timers/promises";
 
 import { HocuspocusProvider } from "@hocuspocus/provider";
+import { atom } from "@tldraw/state";
+import { Store } from "@tldraw/store";
+import { ClientWebSocketAdapter, TLSyncClient } from "@tldraw/sync-core";
+import { createTLSchema, PageRecordType } from "@tldraw/tlschema";
 import { io } from "socket.io-client";
 
-import { fastapi, hocuspocus, socketIoLists } from "./examples.js";
+import { fastapi, fastapiInMemory, hocuspocus, hocuspocusInMemory, socketIoLists, tldraw } from "./examples.js";
 import { Cluster, keyOf, platform, scratch, START_MS, until, withoutPython } from "./harness.js";
 
 /** The pause between a client's edits, which sets the load. */
@@ -49,6 +55,32 @@ function socketIoClient(address, room, onDrop, transport = "websocket") {
     add: (item) => socket.emit("add", item, () => acknowledged.add(item)),
     items: () => items,
     close: () => socket.close(),
+  };
+}
+
+/** Has the parts of `useSync`, without React. Each item is a page. */
+function tldrawClient(address, room, onDrop) {
+  const [pushes, acknowledged] = [new Map(), new Set()];
+  const store = new Store({ schema: createTLSchema(), props: { defaultName: "" } });
+  const url = `ws://${address}/connect/${room}?sessionId=${crypto.randomUUID()}`;
+  const socket = new ClientWebSocketAdapter(() => url);
+  const send = socket.sendMessage.bind(socket);
+  socket.sendMessage = (message) => {
+    if (message.type === "push") pushes.set(message.clientClock, Object.values(message.diff ?? {}));
+    send(message);
+  };
+  socket.onReceiveMessage(({ data = [] }) => {
+    const commits = data.filter(({ action }) => action === "commit");
+    for (const [, page] of commits.flatMap(({ clientClock }) => pushes.get(clientClock))) acknowledged.add(page.name);
+  });
+  socket.onStatusChange(({ status }) => status !== "online" && onDrop());
+  const client = new TLSyncClient({ store, socket, presence: atom("presence", null), onLoad() {}, onSyncError: assert.fail });
+  return {
+    acknowledged,
+    isReady: () => client.isConnectedToRoom,
+    add: (name) => store.put([PageRecordType.create({ name, index: "a1" })]),
+    items: () => store.allRecords().map((record) => record.name),
+    close: () => (client.close(), socket.close(), store.dispose()),
   };
 }
 
@@ -188,3 +220,22 @@ test("Socket.IO under npm start loses no edit in a deploy", { skip }, (t) =>
 test("FastAPI loses no edit in a deploy", { skip: skip || withoutPython("fastapi, uvicorn, websockets") }, (t) =>
   deploy(t, fastapi, webSocketClient),
 );
+
+test("Hocuspocus without a database loses no edit in a deploy", { skip }, (t) =>
+  deploy(t, hocuspocusInMemory, hocuspocusClient),
+);
+
+test("FastAPI without a database loses no edit in a deploy", { skip: skip || withoutPython("fastapi, uvicorn, websockets, ringpost") }, (t) =>
+  deploy(t, fastapiInMemory, webSocketClient),
+);
+
+// This test is last, because its globals would make the other clients assume a browser.
+test("tldraw without a database loses no edit in a deploy", { skip }, (t) => {
+  // The client listens to these for a reason to reconnect, and sends its changes once per frame.
+  globalThis.window = Object.assign(new EventTarget(), { devicePixelRatio: 1 });
+  globalThis.document = new EventTarget();
+  setMaxListeners(0, window, document);
+  globalThis.requestAnimationFrame = (callback) => globalThis.setTimeout(callback, 16);
+  globalThis.cancelAnimationFrame = clearTimeout;
+  return deploy(t, tldraw, tldrawClient);
+});

@@ -4,20 +4,30 @@ import { execFileSync } from "node:child_process";
 
 import { PYTHON, scratch, TOMCAT } from "./harness.js";
 
+const HANDOFF = ["--handoff-path=/handoff"];
+
+// uvicorn ignores PORT.
+const uvicorn = (app) => ["sh", "-c", `exec "$0" -m uvicorn --app-dir fastapi --port "$PORT" ${app}`, PYTHON];
+
 export const colyseus = {
   key: "path:3,path:2",
+  flags: HANDOFF,
   command: [process.execPath, "colyseus/server.js"],
 };
 
-export const fastapi = {
-  key: "path:2",
-  // uvicorn ignores PORT.
-  command: ["sh", "-c", `exec "$0" -m uvicorn --app-dir fastapi --port "$PORT" main:app`, PYTHON],
-};
+export const fastapi = { key: "path:2", command: uvicorn("main:app") };
+
+export const fastapiInMemory = { key: "path:2", flags: HANDOFF, command: uvicorn("memory:app") };
 
 export const hocuspocus = {
   key: "query:doc",
   command: [process.execPath, "hocuspocus/server.js"],
+};
+
+export const hocuspocusInMemory = {
+  key: "query:doc",
+  flags: HANDOFF,
+  command: [process.execPath, "hocuspocus/memory.js"],
 };
 
 export const socketIoLists = { key: "query:room", command: ["npm", "start"] };
@@ -25,6 +35,12 @@ export const socketIoLists = { key: "query:room", command: ["npm", "start"] };
 export const socketIo = {
   key: "query:room",
   command: [process.execPath, "socket.io/server.js"],
+};
+
+export const tldraw = {
+  key: "path:2",
+  flags: HANDOFF,
+  command: [process.execPath, "tldraw/server.js"],
 };
 
 export const yjs = {
