@@ -92,7 +92,7 @@ fn a_second_signal_kills_the_app(pods: Pods) {
     let mut pods = pods.with(SAVE_MS, "600000").started();
     pods.terminate(0);
     pods.wait_for(0, "sigterm");
-    pods.terminate(0);
+    pods.terminate_again(0);
     assert_eq!(pods.exit_code(0), 137);
     pods.assert_history(0, &["start", "sigterm"]);
 }

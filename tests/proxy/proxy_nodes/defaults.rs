@@ -23,7 +23,7 @@ fn settings_that_rest_on_a_guess_are_errors_that_name_the_choices() {
         let error = String::from_utf8_lossy(&output.stderr).into_owned();
         (output.status.code(), error)
     };
-    let cases: [(&[&str], &[&str]); 6] = [
+    let cases: [(&[&str], &[&str]); 7] = [
         (&["--check"], &["--upstream", "-- node server.js"]),
         (&["--check", SIDECAR], &CHOICES),
         (&["--check", SIDECAR, "--rebalance=never"], &CHOICES),
@@ -34,8 +34,9 @@ fn settings_that_rest_on_a_guess_are_errors_that_name_the_choices() {
         ),
         (
             &["--", "node server.js"],
-            &["\"node server.js\"", "no such program"],
+            &["\"node server.js\"", "as separate words"],
         ),
+        (&["--", "missing"], &["\"missing\"", "no such program"]),
     ];
     for (args, words) in cases {
         let (code, error) = proxy(args);

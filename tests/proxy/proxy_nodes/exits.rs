@@ -11,7 +11,7 @@ use rustix::process::{Signal, test_kill_process};
 use crate::pod_app::SAVE_MS;
 use crate::pods::{Case, Event, Pods, expect_going_away, send, to_pid, update};
 use crate::proxies::{POLL_INTERVAL, SECOND, assert_echoes, ring};
-use crate::traffic::{Traffic, keys};
+use crate::traffic::Traffic;
 use crate::wire::Wire;
 
 const SHORT_DELAY: &str = "--handoff-delay=100ms";
@@ -39,13 +39,7 @@ fn a_deploy_loses_no_update_although_saves_outlast_the_delay() {
         pods.wait_ring(&[0, 1, 2]);
         traffic.wait_served();
     }
-    pods.cluster.drain(&[0, 1, 2], scaled(TIMEOUT));
-    for key in keys() {
-        let (acknowledged, saved) = (traffic.acknowledged(&key), pods.saved(&key));
-        let lost = acknowledged.difference(&saved).count();
-        assert_eq!(lost, 0, "{key} has lost some of {}", acknowledged.len());
-    }
-    pods.assert_no_overlap();
+    traffic.stop_and_check_saves(&mut pods);
 }
 
 #[test]

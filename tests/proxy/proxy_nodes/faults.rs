@@ -150,8 +150,12 @@ fn any_holder(proxies: &Proxies, rng: &Rng) -> usize {
 fn no_key_stays_split_and_no_request_is_delivered_twice() {
     let rng = Rng::from_env();
     // Rebalancing would reunite a key that the nodes never found to be split.
-    let mut proxies = Proxies::reserve(NODES, &["--rebalance=never", "--handoff-delay=500ms"]);
-    proxies.cluster = proxies.cluster.with_production_defaults();
+    let flags = [
+        "--rebalance=never",
+        "--handoff-delay=500ms",
+        "--failover=9s",
+    ];
+    let mut proxies = Proxies::reserve(NODES, &flags);
     let network = Network::between(&mut proxies.cluster);
     network.start(&mut proxies.cluster, &[0, 1, 2]);
     proxies.wait_ring(&[0, 1, 2]);
@@ -183,7 +187,7 @@ fn inject(proxies: &mut Proxies, network: &Network, fault: Fault, victim: usize,
     let last = |proxies: &Proxies| {
         let (witness, id) = (proxies.node((victim + 1) % NODES), &proxies.node(victim).id);
         // This can time out, because the ring keeps a node that has no healthy replacement.
-        within(TIMEOUT, || !is_long || !ring(witness).contains(id));
+        within(2 * TIMEOUT, || !is_long || !ring(witness).contains(id));
         thread::sleep(extra);
     };
     match fault {

@@ -1,19 +1,22 @@
 //! When a node starts to serve, and what it reports until then.
 
-use std::net::TcpListener;
+use std::net::{Ipv4Addr, TcpListener};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use prost::Message as _;
 use ringpost_net::wire::PROTOCOL_VERSION;
 use ringpost_net::wire::proto::Caller;
-use ringpost_proxy::rules::mode::MODE;
+use ringpost_proxy::rules::member::ProcessId;
+use ringpost_proxy::wire::{Description, MODE, encode};
+use ringpost_testkit::cluster::free_addresses;
 use ringpost_testkit::wait::retry;
 use ringpost_testkit::{Node, Signal, TIMEOUT, holds_for, scaled, wait_until};
 
 use crate::files::{secret, set_secrets};
 use crate::proxies::{
-    Case, POLL_INTERVAL, Proxies, assert_took, holds, ring, status, status_cell, wait_for_status,
+    Case, POLL_INTERVAL, Proxies, SECOND, assert_took, holds, remove, ring, status, status_cell,
+    wait_for_status,
 };
 use crate::wire::{EVENTS, Wire};
 
@@ -23,9 +26,10 @@ const PATIENCE: Duration = Duration::from_secs(12);
 /// Each case has a cluster of its own. They run together, because they all wait for 10 s.
 #[test]
 fn a_node_serves_only_once_it_cannot_split_a_ring() {
-    let cases: [(usize, Case); 7] = [
+    let cases: [(usize, Case); 8] = [
         (1, a_node_that_is_no_seed_never_starts_a_ring),
-        (2, a_seed_waits_ten_seconds_if_it_is_alone),
+        (2, a_seed_that_is_alone_waits_longer_if_a_seed_is_a_name),
+        (1, a_silent_seed_blocks_a_start_until_it_is_removed),
         (1, a_node_without_seeds_is_ready_and_waits_for_its_app),
         (4, rejected_seeds_form_no_second_ring),
         (4, the_two_modes_reject_each_other),
@@ -65,37 +69,52 @@ fn is_idle(node: &Node) -> bool {
 }
 
 fn a_node_that_is_no_seed_never_starts_a_ring(mut proxies: Proxies) {
-    let silent = TcpListener::bind((proxies.cluster.ip, 0)).expect("a free port");
-    let node = &mut proxies.cluster.nodes[0];
-    node.seeds = silent.local_addr().expect("it is bound").to_string();
-    node.start();
+    let absent = proxies.cluster.add();
+    start(&mut proxies, 0, &[absent]);
     let (node, mut client) = (proxies.node(0), proxies.request(0, "a"));
     wait_for_reason(node, "looking for its seeds");
     holds_for(PATIENCE, "the node does not serve", || is_idle(node));
-    wait_for_reason(node, "not one of its own --seeds");
+    wait_for_reason(node, "has not reached itself at one of its own --seeds");
     assert_eq!(client.response().status(), 503);
     assert_eq!(node.get_admin("/v1/all/").status, 503);
     assert!(proxies.requests().is_empty());
 }
 
-/// n1 is the sole seed of its cluster, and the other seed of n2 is silent.
-fn a_seed_waits_ten_seconds_if_it_is_alone(mut proxies: Proxies) {
-    let absent = proxies.cluster.add();
-    let starts = [
-        start(&mut proxies, 0, &[0]),
-        start(&mut proxies, 1, &[1, absent]),
-    ];
+/// Each node is its own seed, and has another that refuses connections.
+fn a_seed_that_is_alone_waits_longer_if_a_seed_is_a_name(mut proxies: Proxies) {
+    let absent = free_addresses(Ipv4Addr::LOCALHOST.into())[0].port();
     thread::scope(|scope| {
-        for (node, start) in proxies.cluster.running().zip(starts) {
+        let waits = [("127.0.0.1", 3 * SECOND), ("localhost", 10 * SECOND)];
+        for (node, (host, wait)) in proxies.cluster.nodes.iter_mut().zip(waits) {
             scope.spawn(move || {
-                wait_for_reason(node, "looking for its seeds");
-                assert!(is_idle(node));
+                node.seeds = format!("{},{host}:{absent}", node.peer);
+                let start = Instant::now();
+                node.start();
+                if host == "localhost" {
+                    wait_for_reason(node, "looking for its seeds");
+                    assert!(is_idle(node));
+                }
                 node.wait_ready();
-                assert_took(start, 10);
+                assert!(start.elapsed() >= wait, "{host}: {:?}", start.elapsed());
                 assert_eq!(node.get("/?room=a").text(), node.id);
             });
         }
     });
+}
+
+fn a_silent_seed_blocks_a_start_until_it_is_removed(mut proxies: Proxies) {
+    let silent = TcpListener::bind((proxies.cluster.ip, 0)).expect("a free port");
+    let address = silent.local_addr().expect("it is bound").to_string();
+    let node = &mut proxies.cluster.nodes[0];
+    node.seeds = format!("{},{address}", node.peer);
+    node.start();
+    holds_for(PATIENCE, "the node does not serve", || is_idle(node));
+    let advice = format!("`ringpost remove {address}`");
+    wait_for_reason(node, &advice);
+    node.wait_for_log(&advice);
+    assert_eq!(node.metric("ringpost_proxy_awaited_nodes"), 1);
+    assert_eq!(remove(node, &address), Ok(()));
+    proxies.wait_ring(&[0]);
 }
 
 fn a_node_without_seeds_is_ready_and_waits_for_its_app(mut proxies: Proxies) {
@@ -151,7 +170,7 @@ fn the_two_modes_reject_each_other(mut proxies: Proxies) {
     for (index, seeds) in [
         (proxy, &[][..]),
         (serve, &[serve]),
-        (joins_serve, &[serve]),
+        (joins_serve, &[serve, joins_serve]),
         (serve_joins, &[proxy]),
     ] {
         if [serve, serve_joins].contains(&index) {
@@ -161,13 +180,8 @@ fn the_two_modes_reject_each_other(mut proxies: Proxies) {
         start(&mut proxies, index, seeds);
     }
     wait_for_reason(proxies.node(joins_serve), "runs `ringpost serve`");
-    proxies.cluster.signal(&[serve], Signal::Kill);
-    let node = proxies.node(joins_serve);
-    holds_for(PATIENCE, "the rejection outlasts its seed", || {
-        // The details change if the seed dies in the middle of a call.
-        let reason = node.check_ready().expect_err("the node is not ready");
-        assert!(reason.contains("cannot join a seed"), "{reason}");
-        is_idle(node)
+    holds_for(PATIENCE, "the rejection blocks a start", || {
+        is_idle(proxies.node(joins_serve))
     });
     for node in proxies.cluster.running() {
         let view = node.view().expect("the node responds");
@@ -176,11 +190,13 @@ fn the_two_modes_reject_each_other(mut proxies: Proxies) {
     let view = proxies.node(serve_joins).view().expect("the node responds");
     let failures = view.0["failed_seeds"].to_string();
     assert!(failures.contains("proxy"), "{view:?}");
+
+    // No ring can be hiding at a seed that refuses connections.
+    proxies.cluster.signal(&[serve], Signal::Kill);
+    proxies.node(joins_serve).wait_ready();
 }
 
 fn an_unreachable_node_stays_out_of_the_ring(mut proxies: Proxies) {
-    // With the default timeouts, the node is declared down and rejoins several times.
-    proxies.cluster = proxies.cluster.with_production_defaults();
     let absent = proxies.cluster.add();
     let nowhere = proxies.node(absent).peer;
     proxies.flag(1, &format!("--advertise-peer={nowhere}"));
@@ -194,13 +210,13 @@ fn an_unreachable_node_stays_out_of_the_ring(mut proxies: Proxies) {
         n1.is_ready() && ring(n1) == ["n1"] && n1.get(&target).text() == "n1" && is_idle(n2)
     });
     wait_for_reason(n2, "--advertise-peer");
-    wait_for_status(n1, "n2 is not in the ring: no peer has reached");
-    assert_eq!(status_cell(n1, "n2", "peer"), nowhere.to_string());
+    let view = n1.view().expect("the node responds");
+    assert!(view.member("n2").is_none(), "{view:?}");
 }
 
 fn a_node_that_has_left_is_called_again_only_if_it_is_a_seed(mut proxies: Proxies) {
     proxies.cluster = proxies.cluster.with_seeds(2);
-    let mut proxies = proxies.started();
+    let mut proxies = proxies.started_together();
     proxies.cluster.drain(&[1, 2], scaled(TIMEOUT));
     proxies.cluster.wait_agreed(scaled(TIMEOUT));
     let [seed, other] = [1, 2].map(|index| {
@@ -228,6 +244,11 @@ fn a_node_does_not_serve_a_call_that_was_meant_for_its_predecessor() {
         partitions: MODE.partitions.count().into(),
         mode: MODE.name.to_owned(),
         mode_version: MODE.protocol_version,
+        data: encode(&Description {
+            process: ProcessId(1),
+            key_sources: "query:room".to_owned(),
+            is_stateless: false,
+        }),
         ..Caller::default()
     };
     let caller = caller.encode_to_vec();

@@ -1,5 +1,6 @@
 //! Health checks, conflicting settings and shutdown.
 
+use std::collections::BTreeSet;
 use std::net::TcpStream;
 use std::time::Instant;
 
@@ -7,7 +8,7 @@ use ringpost_testkit::{Signal, TIMEOUT, holds_for, scaled, wait_until};
 use serde_json::json;
 
 use crate::proxies::{
-    DELAY, DELAY_FLAG, Proxies, SECOND, assert_echoes, assert_took, holds, wait_for_status,
+    DELAY, DELAY_FLAG, Proxies, SECOND, assert_echoes, assert_took, holds, ring, wait_for_status,
 };
 use crate::wire::{EVENTS, OK, SWITCH, UPGRADE, Wire};
 
@@ -73,13 +74,31 @@ fn health_decides_who_gets_new_keys_and_only_a_refusing_app_loses_its_own() {
 }
 
 #[test]
-fn the_older_of_two_nodes_with_one_id_exits() {
+fn a_duplicate_id_harms_neither_node() {
     let mut proxies = Proxies::reserve(2, &[]);
-    let nodes = &mut proxies.cluster.nodes;
-    nodes[1].id = nodes[0].id.clone();
-    nodes[0].start();
-    nodes[1].start();
-    assert_eq!(nodes[0].wait_exit(scaled(TIMEOUT)).code(), Some(1));
+    proxies.cluster.nodes[0].start();
+    proxies.wait_ring(&[0]);
+    let mut early = proxies.websocket(0, "early", 0);
+    proxies.cluster.nodes[1].id = "n1".to_owned();
+    proxies.cluster.nodes[1].start();
+    let nodes = [proxies.node(0), proxies.node(1)];
+    wait_until(scaled(2 * TIMEOUT), "both nodes are in one ring", || {
+        let rings = nodes.map(ring);
+        nodes.iter().all(|node| node.is_ready()) && rings[0].len() == 2 && rings[0] == rings[1]
+    });
+
+    let app_of = |key: &str| {
+        let apps = nodes.map(|node| node.get(&format!("/?room={key}")).text());
+        assert_eq!(apps[0], apps[1], "{key} is on two apps");
+        apps[0].clone()
+    };
+    let apps: BTreeSet<_> = (0..40).map(|key| app_of(&key.to_string())).collect();
+    assert_eq!(Vec::from_iter(apps), ["n1", "n2"]);
+    assert_eq!(app_of("early"), "n1");
+    assert_echoes(&mut early);
+    proxies.cluster.drain(&[1], scaled(2 * TIMEOUT));
+    proxies.wait_ring(&[0]);
+    assert_echoes(&mut early);
 }
 
 #[test]

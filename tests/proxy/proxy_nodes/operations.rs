@@ -198,7 +198,7 @@ fn the_log_filter_changes_on_all_nodes_or_on_one(proxies: Proxies) {
 fn a_command_for_serve_says_that_this_is_a_proxy_node(proxies: Proxies) {
     /// These work with a proxy node, or call no admin port.
     const OTHERS: &str =
-        "serve proxy dev demo locate status health access bench completions man help";
+        "serve proxy dev demo locate status health remove access bench completions man help";
     let proxies = proxies.started();
     let directory = &proxies.cluster.directory;
     let backup = repository_root().join("tests/data/0.4.0/backup");
@@ -213,7 +213,7 @@ fn a_command_for_serve_says_that_this_is_a_proxy_node(proxies: Proxies) {
     assert!(commands.contains(&"bootstrap"), "{help}");
     for name in commands {
         let args: &[_] = match name {
-            "remove" | "user" | "room" => &["n2"],
+            "user" | "room" => &["n2"],
             "tail" => &["--user=a"],
             "backup" => &["--to=output"],
             "restore" => &[from.as_str()],

@@ -13,6 +13,9 @@ use crate::pod_app::{self, ARGUMENTS, DIRECTORY, EVENTS, LIFELINE, NAME};
 use crate::proxies::Proxies;
 use crate::rooms::{Rooms, Updates};
 
+/// How long after a signal a second one counts as the same.
+const ECHO_PERIOD: Duration = Duration::from_millis(250);
+
 /// A part of a test, which gets pods that have not been started.
 pub type Case = fn(Pods);
 
@@ -51,9 +54,6 @@ impl Pods {
             node.env = vec![
                 (DIRECTORY, cluster.directory.display().to_string()),
                 (NAME, node.id.clone()),
-                // Keys must not move just because the machine is busy. The default is also shorter
-                // than the 3.5 s that the app of a killed node may live.
-                ("RINGPOST_SUSPICION_TIMEOUT", "20s".to_owned()),
             ];
             if count == 1 {
                 node.seeds.clear();
@@ -177,6 +177,12 @@ impl Pods {
     /// Sends SIGTERM to a pod's keeper.
     pub fn terminate(&self, index: usize) {
         send(self.node(index).pid(), Signal::TERM);
+    }
+
+    /// Sends a second SIGTERM, late enough not to count as an echo of the first.
+    pub fn terminate_again(&self, index: usize) {
+        thread::sleep(2 * ECHO_PERIOD);
+        self.terminate(index);
     }
 }
 

@@ -1,10 +1,11 @@
 //! A cluster of proxy nodes and their apps. An app is named after its node.
 
+use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use ringpost_testkit::cluster::free_addresses;
-use ringpost_testkit::node::run;
+use ringpost_testkit::node::binary;
 use ringpost_testkit::raw_ws::{ClientFrame, RawWs};
 use ringpost_testkit::wait::retry;
 use ringpost_testkit::{Cluster, Node, TIMEOUT, View, http, scaled, wait_until};
@@ -50,8 +51,7 @@ impl Proxies {
         let apps = cluster.nodes.iter_mut().map(|node| {
             let app = App::started(&node.id, free_addresses(cluster.ip)[0], rooms.clone());
             node.args.push(format!("--upstream={}", app.address));
-            // Keys must not move just because the machine is busy.
-            node.env = vec![("RINGPOST_SUSPICION_TIMEOUT", "20s".to_owned())];
+            node.env.clear();
             app
         });
         let apps = apps.collect();
@@ -72,8 +72,24 @@ impl Proxies {
         });
     }
 
+    /// Starts all nodes. This once, the first gets no seeds, so that it need not wait 3 s.
     #[track_caller]
     pub fn started(mut self) -> Self {
+        let first = &mut self.cluster.nodes[0];
+        let seeds = std::mem::take(&mut first.seeds);
+        first.start();
+        first.seeds = seeds;
+        let all = self.cluster.all();
+        if all.len() > 1 {
+            self.cluster.start_in_order(&all[1..]);
+        }
+        self.wait_ring(&all);
+        self
+    }
+
+    /// Starts all nodes at once, each with its seeds.
+    #[track_caller]
+    pub fn started_together(mut self) -> Self {
         let all = self.cluster.all();
         self.cluster.start_in_order(&all);
         self.wait_ring(&all);
@@ -207,7 +223,7 @@ impl Proxies {
 pub type Route<'a> = (usize, &'a str, usize);
 
 #[track_caller]
-fn get_admin(node: &Node, target: &str) -> http::Response {
+pub fn get_admin(node: &Node, target: &str) -> http::Response {
     let bearer = format!("Bearer {API_KEY}");
     let response = http::get_with(node.admin, target, &[("Authorization", &bearer)]);
     response.expect("the node responds")
@@ -237,9 +253,29 @@ pub fn holds(node: &Node) -> u64 {
     view["holds"].as_u64().expect("a number")
 }
 
+/// Runs a command of `ringpost` against a node. Returns its stdout, and its stderr if it fails.
+fn command(node: &Node, args: &[&str]) -> (String, Result<(), String>) {
+    let mut command = Command::new(binary());
+    command.env_clear().args(args);
+    command.arg(format!("--node=http://{}", node.admin));
+    let mut flags = node.args.iter();
+    if let Some(path) = flags.find_map(|it| it.strip_prefix("--api-keys-file=")) {
+        command.args(["--api-key-file", path]);
+    }
+    let output = command.output().expect("ringpost starts");
+    let [stdout, stderr] =
+        [output.stdout, output.stderr].map(|it| String::from_utf8_lossy(&it).into_owned());
+    (stdout, output.status.success().then_some(()).ok_or(stderr))
+}
+
 /// Returns the output of `ringpost status`.
 pub fn status(node: &Node) -> String {
-    run(&["status", &format!("--node=http://{}", node.admin)]).0
+    command(node, &["status"]).0
+}
+
+/// Runs `ringpost remove` at a node.
+pub fn remove(node: &Node, member: &str) -> Result<(), String> {
+    command(node, &["remove", member]).1
 }
 
 #[track_caller]

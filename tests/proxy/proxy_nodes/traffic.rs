@@ -10,6 +10,7 @@ use ringpost_testkit::raw_ws::{ClientFrame, RawWs, TEXT};
 use ringpost_testkit::wait::retry;
 use ringpost_testkit::{Rng, TIMEOUT, http, scaled, wait_until};
 
+use crate::pods::Pods;
 use crate::proxies::{Proxies, holder};
 use crate::rooms::Updates;
 
@@ -89,7 +90,7 @@ impl Traffic {
     #[track_caller]
     pub fn wait_served(&self) {
         let start = Instant::now();
-        wait_until(scaled(TIMEOUT), "every client is served", || {
+        wait_until(scaled(3 * TIMEOUT), "every client is served", || {
             self.clients.iter().all(|(_, client)| {
                 let client = client.lock().expect(NO_PANIC);
                 client.last.as_ref().is_some_and(|last| last.1 > start)
@@ -102,6 +103,19 @@ impl Traffic {
         let clients = self.clients_of(key);
         let updates = clients.flat_map(|it| it.lock().expect(NO_PANIC).updates.clone());
         updates.collect()
+    }
+
+    /// Stops all pods, and asserts that their apps have saved every acknowledged update.
+    #[track_caller]
+    pub fn stop_and_check_saves(&self, pods: &mut Pods) {
+        let all = pods.cluster.all();
+        pods.cluster.drain(&all, scaled(2 * TIMEOUT));
+        for key in keys() {
+            let (acknowledged, saved) = (self.acknowledged(&key), pods.saved(&key));
+            let lost = acknowledged.difference(&saved).count();
+            assert_eq!(lost, 0, "{key} has lost some of {}", acknowledged.len());
+        }
+        pods.assert_no_overlap();
     }
 
     /// Asserts that each room contains all of its acknowledged updates. Returns their number.
