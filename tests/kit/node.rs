@@ -118,11 +118,12 @@ impl Node {
         }
     }
 
-    /// Builds the command: `ringpost proxy` if `args` has `--upstream` or an app's command after
-    /// `--`, otherwise `ringpost serve`.
+    /// Builds the command: `ringpost proxy` if `args` has `--upstream`, `--witness` or an app's
+    /// command after `--`, otherwise `ringpost serve`.
     pub fn command(&self) -> Command {
-        let names_app = |arg: &String| arg.starts_with("--upstream") || arg == "--";
-        let is_proxy = self.args.iter().any(names_app);
+        let is_for_proxy =
+            |arg: &String| arg.starts_with("--upstream") || arg == "--witness" || arg == "--";
+        let is_proxy = self.args.iter().any(is_for_proxy);
         let mode = if is_proxy { "proxy" } else { "serve" };
         let program = match &self.clock {
             Some(clock) => clock.program(),
@@ -204,7 +205,13 @@ impl Node {
             // Only trust the URL for port 0. With a fixed port, it may point at a load balancer.
             self.listen = address(&ready["url"]);
         }
-        self.peer = address(&ready["peer"]);
+        // A node that advertises a name is still at the address that it was given.
+        if !ready["peer"]
+            .as_str()
+            .is_some_and(|it| it.starts_with(char::is_alphabetic))
+        {
+            self.peer = address(&ready["peer"]);
+        }
         self.admin = address(&ready["admin"]);
         when
     }
