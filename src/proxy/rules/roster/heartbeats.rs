@@ -32,7 +32,7 @@ impl Roster {
         // A member's last heartbeat reached everyone at once, so their vouching ends together.
         let members = self.members.values();
         let ends = members.filter_map(|it| Some(it.acknowledged_at + self.expiry(it)? + gap));
-        let start = (self.state == State::Joining).then(|| self.start_age());
+        let start = (self.state == State::Joining).then(|| self.start_time());
         let ahead = ends.chain(start).filter(|at| *at > sent_at);
         ahead.fold(sent_at + beat, Duration::min).max(sent_at + gap)
     }

@@ -138,6 +138,8 @@ pub struct Roster {
     /// Why the node could not join, and the round that has shown that.
     obstacle: Obstacle,
     obstacle_round: u64,
+    /// Since when, and since which round, only its waiting time has kept the node from joining.
+    clear_since: Option<(Duration, u64)>,
     notices: VecDeque<Notice>,
 }
 
@@ -169,6 +171,7 @@ impl Roster {
             has_changed: true,
             obstacle: Obstacle::Searching,
             obstacle_round: 0,
+            clear_since: None,
             notices: VecDeque::new(),
         };
         roster.set_seeds(seeds);
@@ -280,11 +283,7 @@ impl Roster {
 
     fn decide(&mut self, now: Duration, round: &Round) {
         match self.state {
-            State::Joining => {
-                if self.check_entry(now, round).is_ok() {
-                    self.join(now, round);
-                }
-            }
+            State::Joining => self.try_to_join(now, round),
             State::Serving { .. } if self.is_stateless => {
                 let is_awaited = |(process, it): (&ProcessId, &Member)| {
                     let is_pending =
@@ -309,13 +308,7 @@ impl Roster {
     /// Draws the conclusions for which a round must be over.
     fn conclude(&mut self, now: Duration, round: &Round) {
         match self.state {
-            State::Joining if round.number >= self.obstacle_round => {
-                self.obstacle = self
-                    .check_entry(now, round)
-                    .err()
-                    .unwrap_or(Obstacle::Searching);
-                self.obstacle_round = round.number;
-            }
+            State::Joining if round.number >= self.obstacle_round => self.record_obstacle(round),
             State::Serving { .. } if self.is_stateless => self.forget_the_silent(now, round),
             _ => {}
         }

@@ -1,15 +1,10 @@
 //! What the seeds' addresses prove: that a ring may be started, and that a member has left DNS.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use super::messages::Entry;
 use super::round::{Outcome, Round};
 use crate::rules::member::Address;
-
-/// How old a node must be to start a ring if a seed is a name or a load balancer. Either needs time
-/// to lead to the other nodes.
-const NAMES_DELAY: Duration = Duration::from_secs(10);
 
 /// The seeds, as far as they have been resolved.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
@@ -90,7 +85,6 @@ impl Seeds {
     pub fn check_start<'a>(
         &self,
         round: &Round,
-        (age, age_min): (Duration, Duration),
         mut remembered: impl Iterator<Item = &'a Entry>,
     ) -> Result<(), Obstacle> {
         let is_excused = |address: &str| self.excused.contains(address);
@@ -120,15 +114,10 @@ impl Seeds {
         if let Some(entry) = remembered.find(is_missing) {
             return Err(Obstacle::Silent(entry.address.clone()));
         }
-        if self.is_empty() {
+        if self.is_empty() || self.has_reached_itself {
             Ok(())
-        } else if !self.has_reached_itself {
-            Err(Obstacle::NotASeed)
-        } else if age < age_min || (self.list.has_names || self.has_balancer()) && age < NAMES_DELAY
-        {
-            Err(Obstacle::Searching)
         } else {
-            Ok(())
+            Err(Obstacle::NotASeed)
         }
     }
 }

@@ -202,6 +202,34 @@ fn a_silent_seed_or_a_failing_resolver_blocks_a_start_but_a_refusal_does_not() {
 }
 
 #[test]
+fn a_sidecar_waits_for_its_delay_once_a_silent_seed_turns_out_to_be_gone() {
+    let mut net = Net::new(listed([1, 2]), false);
+    net.cuts.push((1, 2));
+    net.start();
+    net.with(1, |it, _| it.me.linger = Duration::from_secs(12));
+    net.run(60);
+    net.cuts.clear();
+    net.run(12);
+    assert!(net.obstacle(1).is_some());
+    net.run(2);
+    assert_eq!(net.obstacle(1), None);
+}
+
+#[test]
+fn a_sidecar_waits_for_its_delay_if_only_a_witness_is_serving() {
+    for (app, waits) in [(AppState::Absent, true), (AppState::Passing, false)] {
+        let mut net = Net::serving(1, false);
+        net.with(1, |it, _| it.set_app(app));
+        net.start();
+        net.with(2, |it, _| it.me.linger = Duration::from_secs(12));
+        net.run(12);
+        assert_eq!(net.obstacle(2).is_some(), waits);
+        net.run(2);
+        assert_eq!(net.obstacle(2), None);
+    }
+}
+
+#[test]
 fn a_node_that_a_member_cannot_call_does_not_join() {
     let mut net = Net::serving(2, false);
     net.cuts.push((2, 3));
