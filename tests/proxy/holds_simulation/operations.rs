@@ -175,7 +175,8 @@ pub fn pause(world: &mut World, host: Host) {
         }
         world.log(host, format_args!("freezes for {duration:?}"));
         world.note(host, "pause");
-        world.nodes[pid].resumes_at = world.now + duration;
+        let resumes_at = &mut world.nodes[pid].resumes_at;
+        *resumes_at = (world.now + duration).max(*resumes_at);
     }
 }
 
