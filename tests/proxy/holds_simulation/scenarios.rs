@@ -307,7 +307,7 @@ fn dns_or_the_operator_ends_the_wait_for_half_or_more() {
 
 #[test]
 #[ignore = "takes minutes in a debug build; `.ci/run simulation` runs it"]
-fn two_hundred_nodes_form_a_ring_and_survive_the_loss_of_a_tenth() {
+fn two_hundred_nodes_form_a_ring_and_survive_the_loss_of_a_third() {
     let configure = |settings: &mut Settings| {
         default_times(settings);
         (settings.machines, settings.seeds, settings.mode) = (200, 3, Mode::Command);
@@ -316,7 +316,7 @@ fn two_hundred_nodes_form_a_ring_and_survive_the_loss_of_a_tenth() {
         world.hosts().for_each(|host| machine::start(world, host));
         settle(world, &all(world));
         // In a cluster of this size, heartbeats are never early, and views are 2 s apart.
-        lose_minority(world, 20, secs(19));
+        lose_minority(world, 66, secs(19));
         heal(world);
     });
     expect(&counts, &["expiry", "handoff"]);
