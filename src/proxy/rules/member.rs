@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use ringpost_base::id::{Generation, NodeId};
 use serde::{Deserialize, Serialize};
-use xxhash_rust::xxh3::xxh3_64_with_seed;
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::failover::Failover;
 
@@ -19,7 +19,10 @@ pub struct ProcessId(pub u64);
 
 impl ProcessId {
     pub fn new(address: &str, generation: Generation) -> Self {
-        Self(xxh3_64_with_seed(address.as_bytes(), generation.0))
+        // As a seed, the generation could cancel out the difference between two short addresses.
+        Self(xxh3_64(
+            &[&generation.0.to_le_bytes(), address.as_bytes()].concat(),
+        ))
     }
 }
 
