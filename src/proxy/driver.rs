@@ -19,13 +19,12 @@ use crate::command::{AppProcess, CommandError};
 use crate::forward::Forwarder;
 use crate::membership::replace_if_different;
 use crate::rules::lifecycle::{Action, Event, Load, Phase, Signal};
+use crate::rules::roster::GOODBYE_TIMEOUT;
 
 /// How often a stopping node checks what it is waiting for.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How often the log says that an app has yet to exit.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(10);
-/// How long a node waits for a silent member to take its goodbye. The others pass it on.
-const GOODBYE_TIMEOUT: Duration = Duration::from_millis(1500);
 
 pub struct Driver {
     pub node: Arc<Forwarder>,
