@@ -6,11 +6,12 @@ process in front of all apps. Each class keeps `cluster.nodes` up to date for th
 
 import json
 import re
+import sys
 from collections import defaultdict
 from pathlib import Path
 from subprocess import Popen
 
-from . import machine, proxies
+from . import machine, proxies, room_app
 from .cluster import Address
 from .systems import RINGPOST, get
 
@@ -131,6 +132,42 @@ class HAProxy(Direct):
             connection.sendall(f"{command}\n".encode())
             with connection.makefile() as reply:
                 return reply.read()
+
+
+class Deployment:
+    """The apps of one run, and the proxy in front of them."""
+
+    def __init__(self, cluster, balancer, size, app_arguments):
+        self.cluster = cluster
+        self.balancer = balancer
+        self.store = cluster.folder / "store"
+        self.store.mkdir()
+        self.app_arguments = [self.store, *app_arguments]
+        # The process of each running app, or of the `ringpost proxy` that runs it, by address.
+        self.apps = {}
+        self.add(size)
+
+    def add(self, count):
+        return self.start([self.cluster.new_address() for _ in range(count)])
+
+    def start(self, apps):
+        for app in apps:
+            command = [sys.executable, "-I", room_app.__file__, *app, *self.app_arguments]
+            self.apps[app] = self.balancer.start(app, command)
+        for app in apps:
+            self.cluster.wait_for_listener(app)
+        self.balancer.route(self.apps)
+        return apps
+
+    def stop(self, apps):
+        self.balancer.drain(apps)
+        self.cluster.stop([self.apps.pop(app) for app in apps])
+        if self.apps:
+            self.balancer.route(self.apps)
+
+    def kill(self, victims):
+        """Kills processes of the last instance. Nobody tells the proxy, or the clients."""
+        self.cluster.kill([self.apps.popitem()[1]], victims)
 
 
 BALANCERS = {"ringpost": Ringpost, "nginx": Nginx, "haproxy": HAProxy}

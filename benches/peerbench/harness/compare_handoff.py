@@ -1,7 +1,6 @@
 """Compares what scaling, deploys and failures cost a stateful app behind `ringpost proxy`, nginx and HAProxy."""
 
 import asyncio
-import sys
 import time
 from argparse import Namespace
 from concurrent.futures import ThreadPoolExecutor
@@ -9,8 +8,8 @@ from contextlib import closing
 from functools import partial
 from http.client import HTTPConnection
 
-from . import BenchError, compare_failures, machine, report, room_app
-from .balancers import BALANCERS, Direct, HAProxy, Nginx, Ringpost
+from . import BenchError, compare_deploys, compare_failures, machine, report
+from .balancers import BALANCERS, Deployment, Direct, HAProxy, Nginx, Ringpost
 from .cluster import TIMEOUT_SECONDS
 from .proxies import choose
 from .results import Case, Results
@@ -22,42 +21,6 @@ AT_ONCE = 5
 # The connections that create holds, and the requests with which they first warm up the proxy.
 HOLD_CONNECTIONS = 8
 WARMUP_REQUESTS = 1000
-
-
-class Deployment:
-    """The apps of one run, and the proxy in front of them."""
-
-    def __init__(self, cluster, balancer, size, app_arguments):
-        self.cluster = cluster
-        self.balancer = balancer
-        self.store = cluster.folder / "store"
-        self.store.mkdir()
-        self.app_arguments = [self.store, *app_arguments]
-        # The process of each running app, or of the `ringpost proxy` that runs it, by address.
-        self.apps = {}
-        self.add(size)
-
-    def add(self, count):
-        return self.start([self.cluster.new_address() for _ in range(count)])
-
-    def start(self, apps):
-        for app in apps:
-            command = [sys.executable, "-I", room_app.__file__, *app, *self.app_arguments]
-            self.apps[app] = self.balancer.start(app, command)
-        for app in apps:
-            self.cluster.wait_for_listener(app)
-        self.balancer.route(self.apps)
-        return apps
-
-    def stop(self, apps):
-        self.balancer.drain(apps)
-        self.cluster.stop([self.apps.pop(app) for app in apps])
-        if self.apps:
-            self.balancer.route(self.apps)
-
-    def kill(self, victims):
-        """Kills processes of the last instance. Nobody tells the proxy, or the clients."""
-        self.cluster.kill([self.apps.popitem()[1]], victims)
 
 
 def _under_load(cluster, options, *steps, one_sleeps=False):
@@ -171,11 +134,14 @@ OMITTED = {
 
 
 def add_options(parser):
-    parser.set_defaults(runs=3, minutes=7.75, warmup=2, seconds=8)
+    parser.set_defaults(runs=3, minutes=8.75, warmup=2, seconds=8)
     parser.add_argument("--systems", nargs="+", choices=BALANCERS, help="systems to measure")
     parser.add_argument("--rooms", type=int, default=120, help="number of rooms, with two clients each")
     parser.add_argument("--holds", type=int, default=100_000, help="number of idle holds, up to the default")
-    parser.add_argument("--only-failures", action="store_true", help="run only the partition and the lost machine")
+    parser.add_argument("--busy-rooms", type=int, default=2000, help="number of rooms on the node whose stop is timed")
+    only = parser.add_mutually_exclusive_group()
+    only.add_argument("--only-failures", action="store_true", help="run only the partition and the lost machine")
+    only.add_argument("--only-deploys", action="store_true", help="run only the app with a handoff route")
 
 
 def _rebalance_flags(options: Namespace) -> list[str]:
@@ -198,11 +164,14 @@ def _case(product, measurement, size, options):
 
 def main(options):
     start = time.monotonic()
-    failures, paragraphs = compare_failures.measure(options)
-    if options.only_failures:
-        report.publish(options, compare_failures.SECTION, paragraphs)
-        failures.check()
+    if options.only_deploys or options.only_failures:
+        part = compare_deploys if options.only_deploys else compare_failures
+        results, paragraphs = part.measure(options)
+        report.publish(options, part.SECTION, paragraphs)
+        results.check()
         return
+
+    parts = {part.SECTION: part.measure(options) for part in (compare_deploys, compare_failures)}
 
     products, skipped = choose(BALANCERS, options.systems)
     cases = {
@@ -241,10 +210,11 @@ def main(options):
     ]
     table = report.table(["Stateful app", *(program.name for program in programs)], rows)
     notes += report.conditions(results, programs, options) + skipped
-    # A section within this one, so that `--only-failures` can replace it.
-    inner = report.section(compare_failures.SECTION, "\n\n".join(paragraphs))
-    report.publish(options, "handoff", [table, "\n".join(notes), inner])
+    # Sections within this one, so that an `--only-` option can replace each.
+    inner = [report.section(name, "\n\n".join(paragraphs)) for name, (_, paragraphs) in parts.items()]
+    report.publish(options, "handoff", [table, "\n".join(notes), *inner])
     results.check()
-    failures.check()
+    for part_results, _ in parts.values():
+        part_results.check()
     if control in results.problems:
         raise BenchError("the control failed, so the other results mean nothing")

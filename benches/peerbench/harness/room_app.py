@@ -1,10 +1,11 @@
-"""A stateful WebSocket app for the handoff comparison. Usage: room_app.py HOST PORT STORE [on-exit]
+"""A stateful WebSocket app for the handoff comparison. Usage: room_app.py HOST PORT STORE [MODE]
 
 It loads a room on its first socket, acknowledges each update at once, and saves the room
 periodically and after its last socket. The store is a directory that all instances share, with one
 file per room. A save overwrites the file, so two open copies of a room lose each other's updates.
 
-With `on-exit`, it never unloads a room, and saves only on SIGTERM.
+In mode `on-exit`, it never unloads a room, and saves only on SIGTERM. In modes `saved` and
+`in-memory`, it also has a handoff route: see `CooperativeApp`.
 """
 
 import asyncio
@@ -16,6 +17,7 @@ import re
 import signal
 import sys
 from collections import Counter
+from collections.abc import Iterable
 from contextlib import suppress
 from itertools import cycle
 from pathlib import Path
@@ -24,9 +26,13 @@ SAVE_INTERVAL_SECONDS = 2
 # How long the last save takes, as with a slow database. A much faster one would land before a client
 # can reconnect, so a proxy without a handoff would lose nothing either.
 SAVE_SECONDS = 0.3
+HANDOFF_PATH = "/handoff"
+# A room that is handed off is padded to this size.
+STATE_BYTES = 10 * 1024
 # From RFC 6455.
 TEXT, CLOSE = 1, 8
 ACCEPT_SUFFIX = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11"
+NO_CONTENT = b"HTTP/1.1 204 No Content\r\n\r\n"
 
 
 def frame(opcode, payload, is_client=False):
@@ -92,7 +98,7 @@ class App:
     async def _serve(self, reader, writer):
         with suppress(OSError, EOFError):
             while not (nonce := re.search(rb"(?i)websocket-key: (\S+)", head := await reader.readuntil(b"\r\n\r\n"))):
-                writer.write(b"HTTP/1.1 204 No Content\r\n\r\n")
+                writer.write(await self._answer(head, reader))
             accept = base64.b64encode(hashlib.sha1(nonce[1] + ACCEPT_SUFFIX).digest())
             # The `App` header tells the harness where a room was routed.
             writer.write(
@@ -102,10 +108,17 @@ class App:
             await self._join(re.search(rb"\?key=(\w+)", head)[1].decode(), reader, writer)
         writer.close()
 
+    async def _answer(self, head: bytes, reader: asyncio.StreamReader) -> bytes:
+        """Returns the response to a request that is not an upgrade."""
+        return NO_CONTENT
+
+    def _load(self, room: str) -> None:
+        self.locks[room] = _watch(self.store, room)
+        self.rooms[room] = load(self.store, room)
+
     async def _join(self, room, reader, writer):
         if room not in self.rooms:
-            self.locks[room] = _watch(self.store, room)
-            self.rooms[room] = load(self.store, room)
+            self._load(room)
         self.sockets[room] += 1
         try:
             while (received := await read_frame(reader))[0] == TEXT:
@@ -123,6 +136,57 @@ class App:
                 os.close(self.locks.pop(room))
 
 
+def _header(head: bytes, name: str) -> str:
+    found = re.search(rf"(?i)\r\n{name}: ([^\r]*)", head.decode())
+    return found[1] if found else ""
+
+
+def _ok(body: bytes) -> bytes:
+    return b"HTTP/1.1 200 OK\r\nApp: %d\r\nContent-Length: %d\r\n\r\n%s" % (os.getpid(), len(body), body)
+
+
+class CooperativeApp(App):
+    """Keeps a room until it is asked to let go. It then saves it or, without a store, answers with its state.
+
+    `GET /updates?key=ROOM` returns what a client that joined the room would find.
+    """
+
+    def __init__(self, store: Path, has_store: bool) -> None:
+        super().__init__(store, saves_early=False)
+        self.has_store = has_store
+
+    def _save(self, rooms: Iterable[str]) -> None:
+        if self.has_store:
+            super()._save(rooms)
+
+    def _load(self, room: str) -> None:
+        self.rooms[room] = load(self.store, room)
+
+    async def _answer(self, head: bytes, reader: asyncio.StreamReader) -> bytes:
+        method, target, _ = head.decode().split(" ", 2)
+        path, _, room = target.partition("?key=")
+        body = await reader.readexactly(int(_header(head, "content-length") or 0))
+        if path == "/updates":
+            return _ok(b" ".join(self.rooms.get(room) or load(self.store, room)))
+        if path != HANDOFF_PATH:
+            return NO_CONTENT
+        if _header(head, "authorization") != f"Bearer {os.environ['RINGPOST_HANDOFF_SECRET']}":
+            return b"HTTP/1.1 401 Unauthorized\r\nContent-Length: 0\r\n\r\n"
+        room = _header(head, "ringpost-key")
+        if method == "PUT":
+            self.rooms[room] = body.split()
+        elif room in self.rooms:
+            self._save([room])
+            updates = self.rooms.pop(room)
+            if not self.has_store:
+                return _ok(b" ".join(updates).ljust(STATE_BYTES))
+        return NO_CONTENT
+
+
 if __name__ == "__main__":
     host, port, store, *mode = sys.argv[1:]
-    asyncio.run(App(Path(store), saves_early=mode != ["on-exit"]).run(host, int(port)))
+    if mode in (["saved"], ["in-memory"]):
+        app = CooperativeApp(Path(store), has_store=mode == ["saved"])
+    else:
+        app = App(Path(store), saves_early=mode != ["on-exit"])
+    asyncio.run(app.run(host, int(port)))

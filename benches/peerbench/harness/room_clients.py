@@ -5,12 +5,13 @@ import random
 import re
 import time
 from collections import defaultdict
+from collections.abc import Iterable
 from contextlib import closing, suppress
 from itertools import count
 from pathlib import Path
 
 from . import BenchError
-from .cluster import TIMEOUT_SECONDS, Address
+from .cluster import TIMEOUT_SECONDS, Address, Cluster
 from .proxies import upgrade_request
 from .room_app import CLOSE, TEXT, frame, load, read_frame
 
@@ -132,6 +133,45 @@ class Clients:
         now = time.monotonic()
         self.longest_gaps[room] = max(self.longest_gaps[room], now - self._last_acknowledged.get(room, now))
         self._last_acknowledged[room] = now
+
+
+class Players(Clients):
+    """One client per room, which stays until it is disconnected, and then reconnects at once."""
+
+    def __init__(self, cluster: Cluster, rooms: int) -> None:
+        super().__init__(cluster, rooms, one_sleeps=False)
+        self.awake = self.rooms
+        # For each move, the seconds from the end of a connection until another app accepted the next.
+        self.pauses: list[float] = []
+
+    async def visit_once(self, rooms: Iterable[str]) -> None:
+        """Leaves one update in each of these rooms, and no connection."""
+        for room in rooms:
+            reader, writer, app = await self._connect(room, self._pick())
+            with closing(writer):
+                self._record(room, await anext(_visit(reader, writer, self._updates, None)), app)
+                writer.write(frame(CLOSE, b"", is_client=True))
+
+    async def _run_client(self, client: int, room: str) -> None:
+        await asyncio.sleep(random.random() * UPDATE_INTERVAL_SECONDS)
+        previous_app, ended = None, 0.0
+        while True:
+            try:
+                reader, writer, app = await self._connect(room, self._pick())
+            except ENDED:
+                await asyncio.sleep(RETRY_SECONDS)
+                continue
+            if previous_app not in (None, app):
+                self.pauses.append(time.monotonic() - ended)
+            with closing(writer):
+                with suppress(*ENDED):
+                    while True:
+                        async for update in _visit(reader, writer, self._updates, None):
+                            self._record(room, update, app)
+                            self._served.add(client)
+                previous_app, ended = app, time.monotonic()
+                self.disconnected.add(client)
+                writer.write(frame(CLOSE, b"", is_client=True))
 
 
 async def _visit(reader, writer, updates, patience):
