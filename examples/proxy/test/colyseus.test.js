@@ -21,6 +21,8 @@ class Game {
   hasEnded = false;
   /** The points that players had seen, and that were then taken away. */
   lost = 0;
+  /** How often a client has taken one player's object for another's. */
+  mixups = 0;
   /** The score that each player last saw for themselves. */
   scores = new Map();
 
@@ -38,7 +40,9 @@ class Game {
     player.reconnection.minUptime = 0;
     player.onDrop((code) => this.disconnects.push(code));
     player.onLeave((code) => (this.disconnects.push(code), (this.hasEnded = true)));
+    const owners = new Map();
     player.onStateChange(({ players }) => {
+      for (const [id, object] of players) if (owners.getOrInsert(object, id) !== id) this.mixups++;
       const score = players.get(player.sessionId)?.score ?? 0;
       this.lost += Math.max(0, this.scores.get(player.sessionId) - score);
       this.scores.set(player.sessionId, score);
@@ -107,6 +111,7 @@ test("every game continues through a rolling deploy, and no point is lost", { sk
   const [ended, lost] = [games.filter((game) => game.hasEnded).length, sum(games.map((game) => game.lost))];
   t.diagnostic(`${games.length} games, ${ended} ended; ${points} points, ${lost} lost; ${moves} moves`);
   assert.deepEqual({ ended, lost }, { ended: 0, lost: 0 });
+  assert.equal(sum(games.map((game) => game.mixups)), 0, "clients keep the players apart");
   assert.ok(moves >= games.length, "every game has moved");
   // A newcomer sees the same scores as those who were there all along.
   await Promise.all(games.map((game) => game.join(client).then(() => game.playRound())));
