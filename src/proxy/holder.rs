@@ -95,13 +95,10 @@ impl Holder {
         }
     }
 
-    /// See [`Holds::take_states`]. It works after a panic too.
-    pub fn take_states(&self) -> Vec<(Name, KeyState)> {
-        let state = self.state.lock();
-        state
-            .unwrap_or_else(PoisonError::into_inner)
-            .holds
-            .take_states()
+    /// Returns [`Holds::unanswered`] and [`Holds::take_states`]. It works after a panic too.
+    pub fn take_moves(&self) -> (Vec<Name>, Vec<(Name, KeyState)>) {
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        (state.holds.unanswered(), state.holds.take_states())
     }
 
     pub fn count(&self) -> usize {

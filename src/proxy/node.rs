@@ -269,9 +269,7 @@ impl ProxyNode {
         tasks.stop.cancel();
         tasks.all.close();
         tasks.all.wait().await;
-        for (name, state) in self.forwarder.cluster.holder.take_states() {
-            handoff::spill(&self.ready.id, &name, &state);
-        }
+        handoff::on_exit(&self.forwarder);
         tracing::info!(node = %self.ready.id, "stopped");
         outcome
     }

@@ -39,29 +39,39 @@ impl Default for Allowance {
 impl Allowance {
     /// Reads a whole body. One that is too large to move takes all of the room, but is still read:
     /// its app no longer has it.
-    pub async fn read<B: Body<Data = Bytes> + Unpin>(
+    ///
+    /// `interruption` ends a wait for room: with true to read on without any, or with false to
+    /// return `None`.
+    pub async fn read<B: Body<Data = Bytes> + Unpin, F: Future<Output = bool>>(
         &self,
         mut body: B,
-    ) -> Result<Bytes, B::Error> {
-        let (mut bytes, mut room) = (Vec::new(), None);
-        if let Some(length) = body.size_hint().exact().filter(|it| *it > 0) {
-            let length =
-                usize::try_from(length).map_or(STATE_BYTES_MAX, |it| it.min(STATE_BYTES_MAX));
-            room = Some(self.reserve(length).await);
-            bytes.reserve_exact(length);
-        }
-        while let Some(frame) = body.frame().await {
-            let data = frame?.into_data().unwrap_or_default();
-            if room.is_none() && bytes.len() + data.len() > UNCOUNTED_BYTES {
-                room = Some(self.reserve(STATE_BYTES_MAX).await);
+        interruption: impl Fn() -> F,
+    ) -> Result<Option<Bytes>, B::Error> {
+        let length = body.size_hint().exact().map(usize::try_from);
+        let length = length.map(|it| it.unwrap_or(usize::MAX).min(STATE_BYTES_MAX));
+        let (mut bytes, mut room, mut has_waited) = (Vec::new(), None, false);
+        loop {
+            if !has_waited && length.map_or(bytes.len() > UNCOUNTED_BYTES, |it| it > 0) {
+                has_waited = true;
+                tokio::select! {
+                    biased;
+                    reserved = self.reserve(length.unwrap_or(STATE_BYTES_MAX)) => room = Some(reserved),
+                    reads_on = interruption() => if !reads_on {
+                        return Ok(None);
+                    },
+                }
+                bytes.reserve_exact(length.unwrap_or(0));
             }
-            bytes.extend_from_slice(&data);
+            let Some(frame) = body.frame().await else {
+                break;
+            };
+            bytes.extend_from_slice(&frame?.into_data().unwrap_or_default());
         }
         bytes.shrink_to_fit();
         if let Some(room) = &mut room {
             drop(room.split(room.num_permits().saturating_sub(bytes.len())));
         }
-        Ok(Bytes::from_owner(Counted { bytes, _room: room }))
+        Ok(Some(Bytes::from_owner(Counted { bytes, _room: room })))
     }
 
     async fn reserve(&self, bytes: usize) -> OwnedSemaphorePermit {
@@ -74,6 +84,7 @@ impl Allowance {
 #[cfg(test)]
 mod tests {
     use std::convert::Infallible;
+    use std::future::{pending, ready};
     use std::pin::pin;
 
     use futures_util::{FutureExt as _, stream};
@@ -90,14 +101,20 @@ mod tests {
     #[test]
     fn a_large_body_waits_until_earlier_ones_are_dropped_and_small_ones_pass() {
         let allowance = Allowance::default();
-        let first = allowance.read(chunks(40)).now_or_never().unwrap().unwrap();
+        let read = |mebibytes| allowance.read(chunks(mebibytes), pending);
+        let first = read(40).now_or_never().unwrap().unwrap();
         let sized = |mebibytes: usize| Full::new(Bytes::from(vec![7; mebibytes << 20]));
-        assert!(allowance.read(sized(24)).now_or_never().is_some());
-        assert!(allowance.read(sized(25)).now_or_never().is_none());
-        let mut too_large = pin!(allowance.read(chunks(65)));
+        assert!(allowance.read(sized(24), pending).now_or_never().is_some());
+        assert!(allowance.read(sized(25), pending).now_or_never().is_none());
+        for reads_on in [false, true] {
+            let interrupted = allowance.read(sized(25), || ready(reads_on)).now_or_never();
+            assert_eq!(interrupted.unwrap().unwrap().is_some(), reads_on);
+        }
+        let mut too_large = pin!(read(65));
         assert!(too_large.as_mut().now_or_never().is_none());
-        assert!(allowance.read(chunks(1)).now_or_never().is_some());
+        assert!(read(1).now_or_never().is_some());
         drop(first);
-        assert_eq!(too_large.now_or_never().unwrap().unwrap().len(), 65 << 20);
+        let too_large = too_large.now_or_never().unwrap().unwrap();
+        assert_eq!(too_large.unwrap().len(), 65 << 20);
     }
 }

@@ -11,10 +11,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt as _;
 use hyper::body::Incoming;
 use ringpost_base::id::NodeId;
 use ringpost_net::runtime::log_throttle::LogThrottle;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, error, info, warn};
 
 pub use self::memory::Allowance;
@@ -22,6 +23,7 @@ use crate::forward::Forwarder;
 use crate::peers::Call;
 use crate::rules::holds::handoff::{KeyState, Message, Name, Notice, Step, Subject, Verdict};
 use crate::rules::member::ProcessId;
+use crate::upstream::discard;
 
 /// How often to look for idle keys, and for calls to repeat.
 const TICK: Duration = Duration::from_millis(250);
@@ -107,10 +109,20 @@ pub async fn answer(
     body: Incoming,
 ) -> Option<Verdict> {
     let (cluster, holder) = (&node.cluster, &node.cluster.holder);
+    let is_offer = matches!(message.subject, Subject::Offer { .. });
     let deciding = async {
-        let body = node.arriving.read(body).await.ok()?;
-        let state = KeyState { content_type, body };
-        let mut verdict = holder.with(|holds, now| holds.on_message(now, message, state));
+        let mut verdict = None;
+        if is_offer && holder.with(|holds, _| holds.is_repeat(message)) {
+            discard(body).await;
+        } else {
+            // The giver tries again, or gives up if it is stopping.
+            let body = node
+                .arriving
+                .read(body, || sleep(VERDICT_TIMEOUT).map(|()| false));
+            let body = body.await.ok()??;
+            let state = KeyState { content_type, body };
+            verdict = holder.with(|holds, now| holds.on_message(now, message, state));
+        }
         holder.has_steps.notify_one();
         holder.has_questions.notify_one();
         while verdict.is_none() {
@@ -123,7 +135,6 @@ pub async fn answer(
         }
         verdict
     };
-    let is_offer = matches!(message.subject, Subject::Offer { .. });
     tokio::select! {
         biased;
         () = cluster.until(|view| view.is_unreachable(message.from)), if is_offer => None,
@@ -131,8 +142,24 @@ pub async fn answer(
     }
 }
 
+/// Saves what it can of the moves that the node's exit has cut short.
+pub fn on_exit(node: &Forwarder) {
+    let (unanswered, states) = node.cluster.holder.take_moves();
+    for name in unanswered {
+        log_unanswered(&node.cluster.me, &name, "this node is exiting");
+    }
+    for (name, state) in states {
+        spill(&node.cluster.me, &name, &state);
+    }
+}
+
+fn log_unanswered(node: &NodeId, name: &Name, reason: &str) {
+    error!(%node, key = %String::from_utf8_lossy(name), reason,
+        "the app's answer to DELETE has not arrived: if it has unloaded the key, its state is lost");
+}
+
 /// Writes a state that no app has to a file, for the operator to `PUT`.
-pub fn spill(node: &NodeId, name: &Name, state: &KeyState) {
+fn spill(node: &NodeId, name: &Name, state: &KeyState) {
     let file = format!("ringpost-state-{:016x}", rand::random::<u64>());
     let path = std::env::temp_dir().join(file);
     let write = || -> io::Result<()> {
@@ -177,6 +204,10 @@ impl Log {
                     warn!(%node, key = text(name), reason, count,
                         "a key stays, because the app has not let go of it");
                 }
+            }
+            Notice::Unanswered(name, reason) => {
+                metrics.counts.handoffs_refused.inc();
+                log_unanswered(node, name, reason);
             }
             Notice::Declined(name, reason) => {
                 metrics.counts.handoffs_declined.inc();

@@ -4,13 +4,18 @@
 //! not be repeated. None has a timeout: the app may act on it for as long as it lives.
 
 use std::io;
+use std::pin::pin;
+use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt as _;
 use hyper::body::Incoming;
 use hyper::header::{AUTHORIZATION, CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, HOST, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode, Uri};
 use ringpost_base::config::ConfigError;
 use ringpost_net::credentials::files::read_bearer_secret;
+use tokio::sync::Notify;
+use tokio::time::timeout;
 
 use super::memory::Allowance;
 use crate::app::App;
@@ -20,11 +25,17 @@ use crate::rules::headers::{CLOSE, KEY};
 use crate::rules::holds::handoff::{AppReply, KeyState, Name};
 use crate::upstream::Upstream;
 
+/// An app that handles one request at a time cannot answer a `PUT` while it is writing a state that
+/// waits for that `PUT`'s room. So after this time, one such state is read regardless.
+const STALL_TIMEOUT: Duration = Duration::from_secs(5);
+
 pub struct HandoffRoute {
     path: Uri,
     /// It is read only once, because an app's environment does not change either.
     pub secret: String,
     leaving: Allowance,
+    /// Lets one response be read although there is no room for it.
+    is_stalled: Notify,
 }
 
 impl HandoffRoute {
@@ -42,6 +53,7 @@ impl HandoffRoute {
             path,
             secret,
             leaving,
+            is_stalled: Notify::new(),
         }))
     }
 
@@ -54,8 +66,12 @@ impl HandoffRoute {
             StatusCode::NO_CONTENT => AppReply::Done,
             StatusCode::OK => {
                 let content_type = response.headers().get(CONTENT_TYPE).map(to_bytes);
-                match self.leaving.read(response.into_body()).await {
-                    Ok(body) => AppReply::State(KeyState { content_type, body }),
+                let stalling = || self.is_stalled.notified().map(|()| true);
+                match self.leaving.read(response.into_body(), stalling).await {
+                    Ok(body) => {
+                        let body = body.expect("it always reads on");
+                        AppReply::State(KeyState { content_type, body })
+                    }
                     Err(error) => self.broken(&Method::DELETE, &error),
                 }
             }
@@ -64,7 +80,14 @@ impl HandoffRoute {
     }
 
     pub async fn put(&self, app: &App, name: Name, state: KeyState) -> AppReply {
-        match self.send(app, &self.secret, name, Some(state)).await {
+        let mut sending = pin!(self.send(app, &self.secret, name, Some(state)));
+        let result = loop {
+            match timeout(STALL_TIMEOUT, &mut sending).await {
+                Ok(result) => break result,
+                Err(_) => self.is_stalled.notify_one(),
+            }
+        };
+        match result {
             Ok((_, response)) if response.status().is_success() => AppReply::Done,
             Ok((_, response)) => AppReply::Refused(self.returned(&Method::PUT, response.status())),
             Err(failure) => failure,
@@ -77,7 +100,7 @@ impl HandoffRoute {
             // Letters and digits are a valid key for almost any app.
             match self.send(app, secret, random_text().into(), None).await {
                 Ok((_, response)) => Ok(response.status()),
-                Err(AppReply::Refused(why) | AppReply::Broken(why)) => Err(io::Error::other(why)),
+                Err(AppReply::Unsent(why) | AppReply::Broken(why)) => Err(io::Error::other(why)),
                 Err(_) => unreachable!("it has failed"),
             }
         };
@@ -130,7 +153,7 @@ impl HandoffRoute {
             request = request.header(CONTENT_LENGTH, body.len());
         }
         let unsent = |error: &dyn std::error::Error| {
-            AppReply::Refused(format!("cannot call the app: {}", with_sources(error)))
+            AppReply::Unsent(format!("cannot call the app: {}", with_sources(error)))
         };
         let request = request.body(full(body)).map_err(|it| unsent(&it))?;
         let mut connection = app.connect().await.map_err(|it| unsent(&it))?;

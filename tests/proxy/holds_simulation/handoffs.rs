@@ -39,7 +39,7 @@ pub fn tend(world: &mut World, pid: Pid) {
                 match notice {
                     Notice::Moved(_) => "move",
                     Notice::Arrived => "arrival",
-                    Notice::Refused(..) => "refusal",
+                    Notice::Refused(..) | Notice::Unanswered(..) => "refusal",
                     Notice::Declined(..) => "decline",
                     Notice::Stranded(..) => "stranded state",
                     Notice::Duplicate(_) => "duplicate",
@@ -94,7 +94,10 @@ fn call_app(world: &mut World, pid: Pid, ticket: Ticket, name: &Name, state: Opt
 
 fn reply(world: &mut World, pid: Pid, room: Room, state: Option<u64>) -> AppReply {
     let (host, odds) = (world.nodes[pid].host, world.settings.refusal_odds);
-    if !reaches_app(world, pid) || world.rng.random_bool(odds) {
+    if !reaches_app(world, pid) || world.rng.random_ratio(1, 50) {
+        return AppReply::Unsent("the backlog is full".into());
+    }
+    if world.rng.random_bool(odds) {
         return AppReply::Refused("500".into());
     }
     let (is_broken, has_effect) = (world.rng.random_bool(odds), world.rng.random());

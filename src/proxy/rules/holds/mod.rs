@@ -225,7 +225,9 @@ impl Holds {
             }
             (Some(holder), _) => Err(Refusal::Elsewhere(holder)),
             (None, Some(awaited)) => Err(unanswered(awaited)),
-            (None, None) if self.is_closed => Err(Refusal::NotNow("it is stopping".into())),
+            (None, None) if self.is_closed || self.handoffs.is_stopping => {
+                Err(Refusal::NotNow("it is stopping".into()))
+            }
             (None, None) => Ok(()),
         }
     }

@@ -14,7 +14,8 @@ use crate::rules::holds::table::State;
 use crate::rules::member::ProcessId;
 use crate::rules::target::Key;
 
-/// How long a stranded state holds up the other keys of a stopping node. Docker allows 10 s in all.
+/// How long an app that cannot be called, or a stranded state in a stop, holds up other keys. Docker
+/// allows a stop 10 s in all.
 const SKIP_AFTER: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
@@ -73,6 +74,14 @@ impl Holds {
     pub fn stranded(&self) -> usize {
         let moves = self.handoffs.moves.values();
         moves.filter(|it| it.is_stranded).count()
+    }
+
+    /// Returns the keys for which a `DELETE` is in flight.
+    pub fn unanswered(&self) -> Vec<Name> {
+        let moves = self.handoffs.moves.values();
+        let open =
+            moves.filter(|it| matches!(it.stage, Stage::Deleting { .. }) && it.due_at.is_none());
+        open.map(|it| self.name_of(it.key)).collect()
     }
 
     /// Returns the states that this node has, and that its exit would lose. No call may follow.
@@ -282,7 +291,11 @@ impl Holds {
             Some(Verdict::Yes) if self.view.member(to).is_some() => {
                 return self.let_go(now, it, Some(to));
             }
-            Some(Verdict::NotNow | Verdict::Duplicate) => Retry::Now,
+            Some(Verdict::NotNow | Verdict::Duplicate) => {
+                self.handoffs.queue.pause(now, to);
+                self.note_wait(now);
+                Retry::Now
+            }
             Some(Verdict::No(reason)) => {
                 self.report(Notice::Declined(self.name_of(it.key), reason));
                 Retry::Later
@@ -305,7 +318,7 @@ impl Holds {
                 may_be_back,
             } => {
                 let (reason, may_be_back) = match reply {
-                    AppReply::Refused(reason) => (reason, may_be_back),
+                    AppReply::Refused(reason) | AppReply::Unsent(reason) => (reason, may_be_back),
                     AppReply::Broken(reason) => (reason, true),
                     AppReply::Done | AppReply::State(_) => return this.stay(now, it, retry),
                 };
@@ -355,7 +368,16 @@ impl Holds {
                     Stage::restoring(state, Retry::Never)
                 }
             }),
-            AppReply::Refused(reason) | AppReply::Broken(reason) => {
+            // A stop's first calls can overflow the app's listen backlog.
+            AppReply::Unsent(_) if now < it.closed_at + SKIP_AFTER => {
+                it.due_at = Some(now + RETRY_DELAY);
+                Some(Stage::Deleting { is_duplicate })
+            }
+            AppReply::Broken(reason) => {
+                self.report(Notice::Unanswered(name, reason));
+                self.stay(now, it, Retry::Later)
+            }
+            AppReply::Refused(reason) | AppReply::Unsent(reason) => {
                 self.report(Notice::Refused(name, reason));
                 self.stay(now, it, Retry::Later)
             }

@@ -71,8 +71,10 @@ pub enum AppReply {
     Done,
     /// 200 to a `DELETE`.
     State(KeyState),
-    /// Another status, or no connection. The app has changed nothing.
+    /// Another status. The app has changed nothing.
     Refused(String),
+    /// There was no connection, so the app has not seen the call.
+    Unsent(String),
     /// The app may have acted on the call.
     Broken(String),
 }
@@ -102,6 +104,8 @@ pub enum Notice {
     Arrived,
     /// The app has not let go of a key, for this reason.
     Refused(Name, String),
+    /// The app may have unloaded a key, but its answer has not arrived.
+    Unanswered(Name, String),
     /// A key stays, because its owner does not take it or its state is too large.
     Declined(Name, String),
     /// No app has a key's state, because the old one has not taken it back.

@@ -59,7 +59,7 @@ pub(super) struct Handoffs {
     /// The latest offer in each slot of each giver.
     receipts: BTreeMap<(ProcessId, usize), Receipt>,
     steps: Vec<Step>,
-    is_stopping: bool,
+    pub is_stopping: bool,
     /// Since when a stopping node has been waiting, without any key having moved.
     blocked_since: Option<Duration>,
     /// When it first wrote a stranded state to a file to go on, unless a key has moved since.
@@ -131,7 +131,8 @@ impl Holds {
         let parked = self.table.parked().filter(|it| self.owner_of(*it) != me);
         let mut wanted = Vec::from_iter(parked.map(|key| (Reason::Idle, key)));
         if self.handoffs.is_stopping {
-            wanted.clear();
+            // A key that one owner has declined may suit the next.
+            wanted = self.table.keys().map(|key| (Reason::Stop, key)).collect();
         }
         wanted.extend(self.handoffs.queue.take_all());
         for (reason, key) in wanted {

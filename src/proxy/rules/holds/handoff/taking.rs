@@ -84,6 +84,12 @@ impl Holds {
         }
     }
 
+    /// Returns whether an offer has arrived before, so that its state is not needed.
+    pub fn is_repeat(&self, message: &Message) -> bool {
+        let receipt = self.handoffs.receipts.get(&(message.from, message.slot));
+        receipt.is_some_and(|it| it.offer >= message.offer)
+    }
+
     /// Returns the verdict on an offer, once there is one.
     pub fn verdict(&self, message: &Message) -> Option<Verdict> {
         let receipt = self.handoffs.receipts.get(&(message.from, message.slot))?;
@@ -125,13 +131,14 @@ impl Holds {
                 let giver = arrival.giver;
                 self.decide(giver, Verdict::Yes);
             }
-            (Stage::Putting, AppReply::Refused(reason)) => self.decline(key, &reason),
+            (Stage::Putting, AppReply::Refused(reason)) => self.decline(key, Some(&reason)),
+            (Stage::Putting, AppReply::Unsent(_)) => self.decline(key, None),
             (Stage::Putting, AppReply::Broken(reason)) => {
                 arrival.stage = Stage::Undoing(reason, Some(now));
             }
             (Stage::Undoing(reason, _), AppReply::Done | AppReply::State(_)) => {
                 let reason = std::mem::take(reason);
-                self.decline(key, &reason);
+                self.decline(key, Some(&reason));
             }
             (Stage::Undoing(_, due_at), _) => *due_at = Some(now + RETRY_DELAY),
             (Stage::Taken, _) => unreachable!("it does not call the app"),
@@ -144,13 +151,12 @@ impl Holds {
         }
     }
 
-    fn decline(&mut self, key: Key, reason: &str) {
+    /// Without a reason, the giver may try again at once.
+    fn decline(&mut self, key: Key, reason: Option<&str>) {
         let arrival = self.handoffs.arrivals.remove(&key).expect("it is arriving");
         self.table.remove(key);
-        self.decide(
-            arrival.giver,
-            Verdict::No(format!("at its owner, {reason}")),
-        );
+        let verdict = reason.map(|it| Verdict::No(format!("at its owner, {it}")));
+        self.decide(arrival.giver, verdict.unwrap_or(Verdict::NotNow));
     }
 
     /// Declines the keys that are waiting to be unloaded from an app that has exited.
@@ -164,7 +170,7 @@ impl Holds {
                 _ => None,
             });
         for (key, reason) in unsure.collect::<Vec<_>>() {
-            self.decline(key, &reason);
+            self.decline(key, Some(&reason));
         }
     }
 

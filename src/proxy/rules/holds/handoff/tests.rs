@@ -259,3 +259,25 @@ fn two_keys_with_one_hash_do_not_share_a_hold() {
     pair.open(key);
     assert!(!pair.nodes[0].set_name(key, b"another"));
 }
+
+#[test]
+fn a_stopping_node_takes_no_new_key_although_its_view_still_has_it_in_the_ring() {
+    let (mut pair, key) = (Pair::new(), keys_of(0).next().unwrap());
+    pair.nodes[0].hand_off_all();
+    assert!(pair.nodes[0].locate(pair.now, key, None).is_err());
+}
+
+#[test]
+fn a_stop_repeats_the_calls_that_no_app_has_seen() {
+    let (mut pair, key) = (Pair::new(), keys_of(0).next().unwrap());
+    let unsent = AppReply::Unsent("the backlog is full".into());
+    pair.visit(key);
+    (pair.delete, pair.puts[1]) = (unsent.clone(), unsent);
+    pair.stop();
+    pair.run(2);
+    pair.delete = state(10);
+    assert!(pair.run(2).contains(&"PUT 0".to_owned()));
+    pair.puts[1] = AppReply::Done;
+    pair.run(1);
+    assert_eq!(pair.nodes.each_ref().map(Holds::count), [0, 1]);
+}
