@@ -6,6 +6,7 @@
 mod admin;
 mod app;
 mod commands;
+mod cooperation;
 mod defaults;
 mod exits;
 mod faults;

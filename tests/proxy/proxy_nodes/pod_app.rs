@@ -7,6 +7,7 @@
 //! | --- | --- |
 //! | A WebSocket | Adds each message to the room, and then echoes it |
 //! | `/updates` | The room's updates, one per line |
+//! | `/handoff` | See [`HANDOFF`] |
 //! | `/env/NAME` | An environment variable |
 //! | `/hang` | The app's name, and then no more responses to anything |
 //! | Anything else | The app's name |
@@ -27,7 +28,7 @@ use ringpost_testkit::{TIMEOUT, background_runtime, env_or, wait_until};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::rooms::Updates;
-use crate::wire::{SWITCH, Wire, close_code};
+use crate::wire::{Message, SWITCH, Wire, close_code};
 
 /// The arguments that make this program the app.
 pub const ARGUMENTS: [&str; 4] = ["--exact", "pod_app::main", "--ignored", "--nocapture"];
@@ -43,6 +44,9 @@ pub const STATUS: &str = "APP_STATUS";
 pub const HANDLES_SIGNALS: &str = "APP_HANDLES_SIGNALS";
 /// Set to `false`, the app answers a probe only if it has no `Host`, like a bare `ws` server.
 pub const ANSWERS_ROOT: &str = "APP_ANSWERS_ROOT";
+/// How the app answers `/handoff`. By default, it gives and takes a room's updates as its state. It
+/// can also be `careless` about the secret, `refuse DELETE` or `refuse PUT`.
+pub const HANDOFF: &str = "APP_HANDOFF";
 
 /// The file with a line for each event: the app's name, its process ID, its parent's, the Unix time
 /// in microseconds, and what happened.
@@ -52,6 +56,7 @@ pub const LIFELINE: &str = "lifeline";
 /// No app starts to listen while this file exists.
 pub const GATE: &str = "gate";
 
+const STATE_TYPE: &str = "text/x-updates";
 const NO_PANIC: &str = "no thread has panicked";
 
 struct Room {
@@ -175,6 +180,15 @@ impl Instance {
                 continue;
             }
             let key = request.header("ringpost-key");
+            if request.target().starts_with("/handoff") {
+                let (status, body) = self.hand_off(&request, &key);
+                let head = format!("HTTP/1.1 {status} OK\r\nContent-Type: {STATE_TYPE}\r\n");
+                // The end of the connection ends the body, so the node does not know its length.
+                return wire
+                    .0
+                    .get_mut()
+                    .write_all(format!("{head}\r\n{body}").as_bytes());
+            }
             let updates = (!key.is_empty()).then(|| self.with_room(&key, |it| to_lines(it)));
             if request.header("upgrade") == "websocket" {
                 return self.echo(wire, &key);
@@ -190,6 +204,39 @@ impl Instance {
             let response = format!("{head}\r\n{body}");
             wire.0.get_mut().write_all(response.as_bytes())?;
         }
+    }
+
+    fn hand_off(&self, request: &Message, key: &str) -> (u16, String) {
+        let (mode, secret) = (
+            env_or(HANDOFF, String::new()),
+            env::var("RINGPOST_HANDOFF_SECRET"),
+        );
+        let is_authorized =
+            secret.is_ok_and(|it| request.header("authorization") == format!("Bearer {it}"));
+        let method = request.line.split(' ').next().unwrap_or_default();
+        let mut rooms = self.rooms.lock().expect(NO_PANIC);
+        if !is_authorized && mode != "careless" {
+            return (401, String::new());
+        }
+        if method == "DELETE" && !rooms.contains_key(key) {
+            return (204, String::new());
+        }
+        self.log(method);
+        if mode == format!("refuse {method}") {
+            return (500, String::new());
+        }
+        if method == "DELETE" {
+            return (
+                200,
+                to_lines(&rooms.remove(key).expect("it is loaded").updates),
+            );
+        }
+        drop(rooms);
+        assert_eq!(request.header("content-type"), STATE_TYPE);
+        self.with_room(key, |it| {
+            *it = request.body.lines().map(Into::into).collect()
+        });
+        (204, String::new())
     }
 
     fn echo(&self, mut wire: Wire, key: &str) -> io::Result<()> {
