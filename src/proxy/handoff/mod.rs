@@ -55,7 +55,14 @@ pub async fn tend(node: &Arc<Forwarder>) {
         if left.is_none() || logged_at.elapsed() >= PROGRESS_INTERVAL {
             logged_at = Instant::now();
             if let Some(keys) = left {
-                info!(node = %me, keys, "stopping: keys are still to be handed off");
+                let slowest = holder.with(|holds, _| holds.slowest_move());
+                let slowest = slowest.map(|(name, awaited)| {
+                    format!(
+                        "{} is waiting for {awaited}",
+                        String::from_utf8_lossy(&name)
+                    )
+                });
+                info!(node = %me, keys, slowest, "stopping: keys are still to be handed off");
             }
         }
         let _ = timeout(pause.unwrap_or(TICK), holder.has_steps.notified()).await;
@@ -158,7 +165,7 @@ fn log_unanswered(node: &NodeId, name: &Name, reason: &str) {
         "the app's answer to DELETE has not arrived: if it has unloaded the key, its state is lost");
 }
 
-/// Writes a state that no app has to a file, for the operator to `PUT`.
+/// Writes a state that would be lost to a file, for the operator to `PUT`.
 fn spill(node: &NodeId, name: &Name, state: &KeyState) {
     let file = format!("ringpost-state-{:016x}", rand::random::<u64>());
     let path = std::env::temp_dir().join(file);
@@ -176,7 +183,7 @@ fn spill(node: &NodeId, name: &Name, state: &KeyState) {
     let content_type = content_type.as_deref();
     match write() {
         Ok(()) => error!(%node, %key, path = %path_text, content_type,
-            "no app is known to have this state of a key, so it has been written to a file"),
+            "a key's state has not reached another app, so it has been written to a file"),
         Err(error) => error!(%node, %key, path = %path_text, %error,
             "a key's state is lost, because it cannot be written to a file; see TMPDIR"),
     }

@@ -89,8 +89,9 @@ fn the_new_app_declines(mut pods: Pods) {
     pods.cluster.nodes[1]
         .env
         .push((HANDOFF, "refuse PUT".into()));
+    let directory = pods.cluster.directory.display().to_string();
     let history = ["start", "close 1012", "DELETE", "PUT", "sigterm", "saved"];
-    expect_save_on_exit(pods.started(), &history);
+    expect_save_on_exit(pods.with("TMPDIR", &directory).started(), &history);
 }
 
 fn the_last_node_stops(pods: Pods) {

@@ -76,6 +76,19 @@ impl Holds {
         moves.filter(|it| it.is_stranded).count()
     }
 
+    /// Returns the key that has been moving for longest, and what it is waiting for.
+    pub fn slowest_move(&self) -> Option<(Name, &'static str)> {
+        let it = self.handoffs.moves.values().min_by_key(|it| it.closed_at)?;
+        let awaited = match it.stage {
+            Stage::Proposing(_) | Stage::Confirming(_) => "its owner",
+            Stage::Deleting { .. } if self.table.is_busy(it.key) => "its requests to end",
+            Stage::Deleting { .. } => "this app's answer to DELETE",
+            Stage::Offering(..) => "the answer of its owner's app to PUT",
+            Stage::Restoring { .. } => "this app to take its state back",
+        };
+        Some((self.name_of(it.key), awaited))
+    }
+
     /// Returns the keys for which a `DELETE` is in flight.
     pub fn unanswered(&self) -> Vec<Name> {
         let moves = self.handoffs.moves.values();
@@ -320,7 +333,14 @@ impl Holds {
                 let (reason, may_be_back) = match reply {
                     AppReply::Refused(reason) | AppReply::Unsent(reason) => (reason, may_be_back),
                     AppReply::Broken(reason) => (reason, true),
-                    AppReply::Done | AppReply::State(_) => return this.stay(now, it, retry),
+                    AppReply::Done | AppReply::State(_) => {
+                        // It will not be offered again, and the app may be unable to save it.
+                        if retry != Retry::Now && it.reason <= Reason::Stop {
+                            let spill = Step::Spill(this.name_of(it.key), state);
+                            this.handoffs.steps.push(spill);
+                        }
+                        return this.stay(now, it, retry);
+                    }
                 };
                 it.is_stranded = true;
                 this.report(Notice::Stranded(this.name_of(it.key), reason));

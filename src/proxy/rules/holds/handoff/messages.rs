@@ -90,7 +90,7 @@ pub enum Step {
     },
     Delete(Ticket, Name),
     Put(Ticket, Name, KeyState),
-    /// Write a state that no app will get to a file.
+    /// Write a state that no other app will get to a file.
     Spill(Name, KeyState),
     Report(Notice),
 }

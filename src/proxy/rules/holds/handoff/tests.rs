@@ -214,6 +214,7 @@ fn a_state_that_is_too_large_or_declined_goes_back() {
         (pair.delete, pair.puts[1]) = (state(bytes), refusal());
         pair.stop();
         assert_eq!(pair.run(30), calls);
+        assert_eq!(pair.spilled, 1);
         assert!(!pair.nodes[0].is_handing_off());
         assert_eq!(pair.nodes[0].locate(pair.now, key, None), Ok(()));
     }
