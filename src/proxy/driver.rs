@@ -170,7 +170,10 @@ impl Driver {
         let node = Arc::clone(&self.node);
         let checking = async move {
             let announce = |state| node.membership.with(|roster, _| roster.set_app(state));
-            node.health.watch(&node, announce).await;
+            let app = (&node.app, node.handoff.as_ref());
+            node.health
+                .watch(&node.cluster, &node.config, app, announce)
+                .await;
         };
         let (_guard, stop) = (self.control.enter(), self.stop_checking.clone());
         self.node

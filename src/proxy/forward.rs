@@ -24,14 +24,14 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
+use crate::allowance::Allowance;
 use crate::app::App;
 use crate::capacity::{Capacity, Slot};
 use crate::cluster::Cluster;
 use crate::config::ProxyConfig;
 use crate::error::{Body, Cause, Error, full, owning, with_sources};
 use crate::error_log::{ErrorLog, Summary};
-use crate::handoff::Allowance;
-use crate::handoff::route::HandoffRoute;
+use crate::handoff_route::HandoffRoute;
 use crate::health::AppHealth;
 use crate::holder::Hold;
 use crate::lease::{Destination, Lease};

@@ -17,9 +17,10 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
 use crate::app::App;
+use crate::cluster::Cluster;
 use crate::config::{AppAddress, ProxyConfig};
 use crate::error::{full, with_sources};
-use crate::forward::Forwarder;
+use crate::handoff_route::HandoffRoute;
 use crate::rules::health::{Health, LEAVE_AFTER, Refusals};
 use crate::rules::member::AppState;
 use crate::socket::is_exhaustion;
@@ -110,16 +111,14 @@ impl AppHealth {
     }
 
     /// Checks the app, and passes each new state to `announce`. Never returns.
-    pub async fn watch(&self, forwarder: &Forwarder, announce: impl Fn(AppState)) {
-        let Forwarder {
-            config,
-            app,
-            cluster,
-            handoff,
-            ..
-        } = forwarder;
-        let (node, holder) = (&cluster.me, &cluster.holder);
-        let mut unverified = handoff.as_ref();
+    pub async fn watch(
+        &self,
+        cluster: &Cluster,
+        config: &ProxyConfig,
+        (app, handoff): (&App, Option<&HandoffRoute>),
+        announce: impl Fn(AppState),
+    ) {
+        let (node, holder, mut unverified) = (&cluster.me, &cluster.holder, handoff);
         let (origin, mut announced) = (Instant::now(), None);
         locked(&self.findings).answered_at = Some(origin);
         let (mut health, mut refusals) = (Health::default(), Refusals::default());
@@ -145,7 +144,7 @@ impl AppHealth {
                 unverified = unverified.filter(|_| error.is_some());
             } else if was_refused {
                 // A sidecar's app may come back as another version.
-                unverified = handoff.as_ref();
+                unverified = handoff;
             }
             // A command may close its port while it saves, and only its exit counts.
             if refusals.record(was_refused, origin.elapsed()) && !config.runs_app() {

@@ -19,7 +19,8 @@
 //! 1. [`rules`] makes every decision, without I/O. Start with [`rules::view`], which is the ring,
 //!    [`rules::holds`] and [`rules::roster`].
 //! 2. `membership` runs the roster over its `lines`, and `cluster` passes each view of it to the
-//!    `holder`. `health` checks the app, and `handoff` asks it to let go of keys.
+//!    `holder`. `health` checks the app, and `handoff` asks it to let go of keys, through its
+//!    `handoff_route` and within an `allowance` of memory.
 //! 3. `ports` accepts requests from clients, from the app, and from other nodes.
 //! 4. `forward` takes a request to its target. It arrives on a `downstream` connection, and leaves
 //!    on an `upstream` one, to the `app` or to one of the `peers`. A `lease` says for how long, and
@@ -38,6 +39,7 @@
 
 mod admission;
 mod advice;
+mod allowance;
 mod app;
 mod capacity;
 mod cluster;
@@ -49,6 +51,7 @@ mod error;
 mod error_log;
 mod forward;
 mod handoff;
+mod handoff_route;
 mod health;
 mod holder;
 mod lease;

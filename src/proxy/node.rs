@@ -28,6 +28,7 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::admission::Admission;
+use crate::allowance::Allowance;
 use crate::app::App;
 use crate::capacity::Capacity;
 use crate::cluster::Cluster;
@@ -37,8 +38,8 @@ use crate::config::{AppAddress, ProxyConfig};
 use crate::driver::Driver;
 use crate::error_log::ErrorLog;
 use crate::forward::Forwarder;
-use crate::handoff::route::HandoffRoute;
-use crate::handoff::{self, Allowance};
+use crate::handoff;
+use crate::handoff_route::HandoffRoute;
 use crate::health::AppHealth;
 use crate::membership::Membership;
 use crate::peers::Peers;

@@ -36,7 +36,7 @@ use tokio::sync::Semaphore;
 use tokio::time::sleep;
 
 use crate::error::{Body, full, with_sources};
-use crate::handoff::route::to_bytes;
+use crate::rules::headers::to_bytes;
 use crate::rules::holds::handoff::Message;
 use crate::rules::member::ProcessId;
 use crate::rules::reuse::{Origin, Usage};

@@ -8,6 +8,7 @@ use std::borrow::Cow;
 use std::io::Write as _;
 use std::net::IpAddr;
 
+use bytes::Bytes;
 use hyper::header::{
     ACCEPT, CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, HOST, HeaderName, HeaderValue, ORIGIN,
     TRANSFER_ENCODING, UPGRADE,
@@ -108,6 +109,10 @@ pub fn is_last_message(version: Version, headers: &HeaderMap) -> bool {
 pub fn encode_key(key: &[u8]) -> HeaderValue {
     let encoded = Cow::from(percent_encode(key, KEY_ESCAPES));
     HeaderValue::from_str(&encoded).expect("it is visible ASCII")
+}
+
+pub fn to_bytes(value: &HeaderValue) -> Bytes {
+    Bytes::copy_from_slice(value.as_bytes())
 }
 
 /// Returns the address from which a prepared request arrived at its entry node.

@@ -1,4 +1,4 @@
-//! Makes the calls of `--handoff-path`, as `src/proxy/handoff/` does. A room's state is the number of
+//! Makes the calls of `--handoff-path`, as `src/proxy/handoff.rs` does. A room's state is the number of
 //! requests that it has served.
 
 use std::time::Duration;

@@ -23,13 +23,12 @@ fn updates(pods: &Pods, entry: usize, key: &str) -> String {
 fn a_deploy_carries_every_room_in_memory() {
     // A stop that waited for this delay would time out.
     let mut pods = Pods::reserve(3, &[PATH, "--handoff-delay=1h"]).started();
-    let (idle, large) = ("caf%C3%A9%2F%25", "x".repeat(60_000));
-    let holder = crate::proxies::holder(pods.node(0), idle);
-    let index = (0..3).find(|it| pods.node(*it).id == holder).unwrap();
-    let mut socket = pods.websocket(0, idle, index);
-    (0..40).for_each(|number| update(&mut socket, &format!("{number}{large}")));
-    drop(socket);
-    let before = updates(&pods, 0, idle);
+    // One room is idle, and loaded from a file that is then gone.
+    let (idle, before) = ("caf%C3%A9%2F%25", "x".repeat(2_000_000));
+    let file = pods.cluster.directory.join(format!("{idle}.room"));
+    write(&file, &before);
+    assert!(updates(&pods, 0, idle) == before);
+    fs::remove_file(file).unwrap();
     let traffic = Traffic::start(&pods, &Rng::from_env());
     traffic.wait_served();
     for index in 0..3 {
@@ -47,7 +46,7 @@ fn a_deploy_carries_every_room_in_memory() {
         );
         assert!(pods.saved(&key).is_empty(), "an app has exited with {key}");
     }
-    assert!(before.len() > 2_000_000 && updates(&pods, 1, idle) == before);
+    assert!(updates(&pods, 1, idle) == before);
     pods.assert_no_overlap();
 }
 

@@ -1,8 +1,5 @@
 //! Drives the [handoffs](crate::rules::holds::handoff): makes their calls, and logs their news.
 
-mod memory;
-pub mod route;
-
 use std::fs::File;
 use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -18,7 +15,6 @@ use ringpost_net::runtime::log_throttle::LogThrottle;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, error, info, warn};
 
-pub use self::memory::Allowance;
 use crate::forward::Forwarder;
 use crate::peers::Call;
 use crate::rules::holds::handoff::{KeyState, Message, Name, Notice, Step, Subject, Verdict};

@@ -10,18 +10,18 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use hyper::body::Incoming;
-use hyper::header::{AUTHORIZATION, CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, HOST, HeaderValue};
+use hyper::header::{AUTHORIZATION, CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, HOST};
 use hyper::{Method, Request, Response, StatusCode, Uri};
 use ringpost_base::config::ConfigError;
 use ringpost_net::credentials::files::read_bearer_secret;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-use super::memory::Allowance;
+use crate::allowance::Allowance;
 use crate::app::App;
 use crate::config::ProxyConfig;
 use crate::error::{full, with_sources};
-use crate::rules::headers::{CLOSE, KEY};
+use crate::rules::headers::{CLOSE, KEY, to_bytes};
 use crate::rules::holds::handoff::{AppReply, KeyState, Name};
 use crate::upstream::Upstream;
 
@@ -174,10 +174,6 @@ impl HandoffRoute {
             with_sources(error)
         ))
     }
-}
-
-pub fn to_bytes(value: &HeaderValue) -> Bytes {
-    Bytes::copy_from_slice(value.as_bytes())
 }
 
 fn random_text() -> String {
