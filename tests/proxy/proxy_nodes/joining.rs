@@ -249,7 +249,6 @@ fn a_node_does_not_serve_a_call_that_was_meant_for_its_predecessor() {
             key_sources: "query:room".to_owned(),
             is_stateless: false,
         }),
-        ..Caller::default()
     };
     let caller = caller.encode_to_vec();
     let offer_to = |addressee: u64| {

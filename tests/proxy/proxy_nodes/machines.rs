@@ -36,10 +36,10 @@ pub fn run_isolated(test: &str, cases: &[fn()]) {
         command.arg(env::current_exe().expect("it has a path"));
         command.args(["--exact", test]).env(CASE, index.to_string());
         let output = command.output().expect("it ran before");
-        let text = [output.stdout, output.stderr].concat();
-        let text = String::from_utf8_lossy(&text);
-        let has_passed = output.status.success() && text.contains("ok. 1 passed");
-        assert!(has_passed, "case {index} has failed:\n{text}");
+        let printed = [output.stdout, output.stderr].concat();
+        let printed = String::from_utf8_lossy(&printed);
+        let has_passed = output.status.success() && printed.contains("ok. 1 passed");
+        assert!(has_passed, "case {index} has failed:\n{printed}");
     };
     let _permit = cluster_permit();
     thread::scope(|scope| {

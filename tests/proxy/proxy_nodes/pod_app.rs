@@ -234,7 +234,7 @@ impl Instance {
         drop(rooms);
         assert_eq!(request.header("content-type"), STATE_TYPE);
         self.with_room(key, |it| {
-            *it = request.body.lines().map(Into::into).collect()
+            *it = request.body.lines().map(Into::into).collect();
         });
         (204, String::new())
     }
