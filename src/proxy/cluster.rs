@@ -26,9 +26,10 @@ use crate::wire::{MODE, encode};
 const HOLDS_TICK: Duration = Duration::from_millis(250);
 /// How long to wait for an answer, which can be 9 MB, before asking again.
 const ASK_TIMEOUT: Duration = Duration::from_secs(5);
-/// The pause after building a ring, for each member. Nodes that start together would otherwise each
-/// build a ring for every other.
-const RING_PAUSE_PER_MEMBER: Duration = Duration::from_millis(10);
+/// The pause after building a ring, for each pair of members, and at most. Nodes that start together
+/// would otherwise each build a ring, and question everyone, for every other.
+const RING_PAUSE_PER_PAIR: Duration = Duration::from_micros(500);
+const RING_PAUSE_MAX: Duration = Duration::from_secs(2);
 
 pub struct Cluster {
     /// This node's `--id`.
@@ -101,7 +102,7 @@ impl Cluster {
             self.holder.has_questions.notify_one();
             self.holder.has_steps.notify_one();
             if has_new_ring {
-                sleep(RING_PAUSE_PER_MEMBER * count).await;
+                sleep(RING_PAUSE_MAX.min(RING_PAUSE_PER_PAIR * count.saturating_pow(2))).await;
             }
         }
     }

@@ -1,8 +1,12 @@
-//! The gRPC streams on which this node sends its heartbeats, one for each address.
+//! The gRPC streams on which this node sends its heartbeats.
+//!
+//! An address normally has one. While a call is unanswered, the next dials anew, because TCP's
+//! backoff would double the length of an outage. But if the peer is merely slow, more dialing would
+//! slow it further, so a call outlives its round, and its stream is then used again.
 
 use std::collections::HashMap;
+use std::pin::pin;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use ringpost_base::config::address::dialable_host;
 use ringpost_base::util::lock::locked;
@@ -11,7 +15,7 @@ use ringpost_net::peer::channel::Channel;
 use ringpost_net::peer::connection::Connector;
 use ringpost_net::peer::{Failure, FailureKind, Found, PeerGate, endpoint, metadata};
 use tokio::sync::mpsc;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Status, Streaming};
 
@@ -25,13 +29,19 @@ use crate::wire::proto::roster_client::RosterClient;
 /// A first answer lists a day's removals, at about 60 bytes each. This is for 50 in every second.
 const ANSWER_BYTES_MAX: usize = 256 * 1024 * 1024;
 
-/// The stream to one address, which is locked during a call. `None` if none is open.
-type Slot = Arc<tokio::sync::Mutex<Option<Line>>>;
+/// The streams to one address.
+#[derive(Default)]
+struct Slot {
+    /// Those without a call in progress, of which the last has answered most recently.
+    idle: Mutex<Vec<Line>>,
+    /// Locked by the call that others should wait for, if there is one.
+    turn: tokio::sync::Mutex<()>,
+}
 
 pub struct Lines {
     gate: Arc<PeerGate>,
     failover: Failover,
-    slots: Mutex<HashMap<Address, Slot>>,
+    slots: Mutex<HashMap<Address, Arc<Slot>>>,
 }
 
 struct Line {
@@ -58,11 +68,19 @@ impl Lines {
             .retain(|address, _| calls.binary_search_by(|it| it.to.cmp(address)).is_ok());
     }
 
-    /// Sends a heartbeat. Also tells the seeds what has happened at its address.
-    pub async fn call(&self, call: &Call) -> Reply {
-        let result = timeout(self.failover.round(), self.exchange(call)).await;
-        let result =
-            result.unwrap_or_else(|_| Err(Status::deadline_exceeded("it does not respond")));
+    /// Sends a heartbeat, and passes its outcome to `on_reply` by the end of the round.
+    pub async fn call(&self, call: &Call, on_reply: impl FnOnce(Reply)) {
+        let mut exchange = pin!(self.exchange(call));
+        if let Ok(result) = timeout(self.failover.round(), &mut exchange).await {
+            return on_reply(self.to_reply(call, result));
+        }
+        let silence = Status::deadline_exceeded("it does not respond");
+        on_reply(self.to_reply(call, Err(silence)));
+        let _ = timeout(self.failover.round(), exchange).await;
+    }
+
+    /// Also tells the seeds what has happened at the call's address.
+    fn to_reply(&self, call: &Call, result: Result<(Answer, bool), Status>) -> Reply {
         let result = result.map_err(|status| self.explain(&status));
         if let Ok(address) = call.to.parse() {
             let found = result
@@ -100,12 +118,19 @@ impl Lines {
 
     /// Returns the answer, and whether its sender advertises another address.
     async fn exchange(&self, call: &Call) -> Result<(Answer, bool), Status> {
-        let mut slot = self.lock(&call.to, self.failover.beat() / 2).await;
+        let slot = Arc::clone(locked(&self.slots).entry(call.to.clone()).or_default());
+        let (patience, started) = (self.failover.beat() / 2, Instant::now());
+        let mut idle = locked(&slot.idle).pop();
+        if idle.is_none() {
+            drop(timeout(patience, slot.turn.lock()).await);
+            idle = locked(&slot.idle).pop();
+        }
+        let _turn = slot.turn.try_lock();
         let frame = Frame {
             data: encode(&call.heartbeat),
         };
         let mut reused = None;
-        if let Some(mut line) = slot.take()
+        if let Some(mut line) = idle
             && line.heartbeats.try_send(frame.clone()).is_ok()
         {
             // If the stream has broken since its last use, only a new one tells why.
@@ -123,27 +148,12 @@ impl Lines {
                 .ok()
                 .is_none_or(|dialed| self.gate.seeds.is_alias(dialed, advertised));
         // A load balancer must get the chance to pick another node.
-        *slot = (!is_alias).then_some(line);
-        Ok((answer, is_alias))
-    }
-
-    /// Locks the stream to an address. If its last call is still unanswered after `patience`, leaves
-    /// that stream to it: TCP's backoff would double the length of an outage.
-    async fn lock(
-        &self,
-        address: &Address,
-        patience: Duration,
-    ) -> tokio::sync::OwnedMutexGuard<Option<Line>> {
-        let slot = Arc::clone(locked(&self.slots).entry(address.clone()).or_default());
-        if let Ok(guard) = timeout(patience, slot.lock_owned()).await {
-            return guard;
+        let idle = &mut *locked(&slot.idle);
+        if started.elapsed() < patience {
+            idle.clear();
         }
-        let slot = Slot::default();
-        let guard = Arc::clone(&slot)
-            .try_lock_owned()
-            .expect("nobody else has it");
-        locked(&self.slots).insert(address.clone(), slot);
-        guard
+        idle.extend((!is_alias).then_some(line));
+        Ok((answer, is_alias))
     }
 
     async fn dial(&self, address: &str, first: Frame) -> Result<(Line, Answer), Status> {

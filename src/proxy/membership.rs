@@ -124,8 +124,10 @@ impl Membership {
             for call in calls {
                 let this = Arc::clone(self);
                 tasks.spawn(async move {
-                    let reply = this.lines.call(&call).await;
-                    this.with(|roster, now| roster.on_reply(now, &call.to, call.round, reply));
+                    let on_reply = |reply| {
+                        this.with(|roster, now| roster.on_reply(now, &call.to, call.round, reply));
+                    };
+                    this.lines.call(&call, on_reply).await;
                 });
             }
             if is_looking_up {

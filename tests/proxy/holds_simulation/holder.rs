@@ -16,7 +16,8 @@ use crate::{clients, handoffs, node};
 
 const HOLDS_TICK: Duration = ms(250);
 const ASK_TIMEOUT: Duration = secs(5);
-const RING_PAUSE_PER_MEMBER: Duration = ms(10);
+const RING_PAUSE_PER_PAIR: Duration = Duration::from_micros(500);
+const RING_PAUSE_MAX: Duration = secs(2);
 /// Far fewer than a real ring has, but enough for the largest cluster.
 const PARTITIONS: Partitions = Partitions(8);
 
@@ -77,7 +78,7 @@ pub fn follow(world: &mut World, pid: Pid, snapshot: Snapshot) {
         let view = view(holder.snapshot.take().expect("one is waiting"));
         if !Arc::ptr_eq(&view.ring, &holder.holds.view().ring) {
             let count = u32::try_from(view.members.len()).expect("a small number");
-            holder.builds_at = world.now + RING_PAUSE_PER_MEMBER * count;
+            holder.builds_at = world.now + RING_PAUSE_MAX.min(RING_PAUSE_PER_PAIR * count * count);
         }
         with_holds(world, pid, |holds, now| holds.set_view(now, view));
         tend(world, pid);

@@ -9,19 +9,20 @@ use super::{Answer, Call, Heartbeat, Proof, Reply, Roster, State};
 use crate::rules::failover::Failover;
 use crate::rules::member::{Address, ProcessId};
 
-/// The shortest time between two heartbeats, and how much each member adds. Without a limit, nodes
-/// that start together would do cubic work.
+/// The shortest time between two heartbeats, and how much each pair of nodes adds. However many
+/// nodes start together, their early heartbeats then amount to at most 4,000 calls per second.
 const GAP_MIN: Duration = Duration::from_millis(20);
-const GAP_PER_MEMBER: Duration = Duration::from_millis(5);
+const GAP_PER_PAIR: Duration = Duration::from_micros(250);
 
 impl Roster {
     fn next_heartbeat(&self) -> Duration {
         let Some(sent_at) = self.last_sent_at else {
             return Duration::ZERO;
         };
-        let count = u32::try_from(self.members.len()).unwrap_or(u32::MAX);
+        let known = self.members.len() + self.leads.len();
+        let count = u32::try_from(known.max(self.remembered.len())).unwrap_or(u32::MAX);
         let mut beat = self.me.failover.beat();
-        let gap = beat.min(GAP_MIN + GAP_PER_MEMBER * count);
+        let gap = beat.min(GAP_MIN + GAP_PER_PAIR * count.saturating_pow(2));
         if self.state == State::Joining && self.seeds.has_balancer() {
             // In step with a serving node's calls, a round robin would always pick this node.
             beat /= 5;
@@ -324,7 +325,9 @@ impl Roster {
             round
                 .listed
                 .extend(roster.iter().map(|it| (it.process, it.clone())));
-            (self.remembered, self.has_changed) = (roster, true);
+            roster.sort_unstable_by_key(|it| it.process);
+            self.has_changed |= self.remembered != roster;
+            self.remembered = roster;
         } else {
             for entry in answer.roster.iter().flatten() {
                 if entry.has_joined && !self.members.contains_key(&entry.process) {
