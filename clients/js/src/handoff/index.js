@@ -4,7 +4,7 @@ import { hash, timingSafeEqual } from "node:crypto";
 import { buffer } from "node:stream/consumers";
 
 /** @import { IncomingMessage } from "node:http" */
-/** @import * as Api from "../handoff.d.ts" */
+/** @import * as Api from "../../handoff.d.ts" */
 /** @typedef {{ status: number, body?: Api.State }} Answer */
 
 /**
