@@ -179,6 +179,27 @@ tests:
           - { labels: '{alertname="RingpostActivationsFailing"}', value: 1 }
           - { labels: '{alertname="RingpostHistoryDropped"}', value: 1 }
 
+  - name: Warns well before a node or a quota is full.
+    interval: 15s
+    input_series:
+      - { series: 'ringpost_inbox_limit_bytes{job="ringpost",instance="n1"}', values: "100x60" }
+      - { series: 'ringpost_pinned_bytes{job="ringpost",instance="n1"}', values: "60x20 75x20 90x20" }
+      - { series: 'ringpost_users_near_quota{job="ringpost",instance="n1"}', values: "0x20 1x20 0x20" }
+    promql_expr_test:
+      - eval_time: 4m
+        expr: count by (alertname) (ALERTS{alertstate="firing"})
+        exp_samples: []
+      - eval_time: 8m
+        expr: count by (alertname) (ALERTS{alertstate="firing"})
+        exp_samples:
+          - { labels: '{alertname="RingpostStorageFilling"}', value: 1 }
+          - { labels: '{alertname="RingpostQuotaFilling"}', value: 1 }
+      - eval_time: 14m
+        expr: count by (alertname) (ALERTS{alertstate="firing"})
+        exp_samples:
+          - { labels: '{alertname="RingpostStorageFilling"}', value: 1 }
+          - { labels: '{alertname="RingpostStorageFull"}', value: 1 }
+
   - name: The slow delivery summary includes the path and the latency.
     interval: 15s
     input_series:

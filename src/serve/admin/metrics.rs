@@ -92,6 +92,7 @@ fn read_node(router: &Router, readiness: &Readiness) -> NodeReadings {
         feed_lag_seconds: router.feed_lag(Consumer::Webhook).unwrap_or_default(),
         archive_lag_seconds: router.feed_lag(Consumer::Archive).unwrap_or_default(),
         archive_partitions_behind: 0,
+        users_near_quota: router.stats().users_near_quota(),
         eviction_waits: router.stats().eviction_waits(),
         streams_under_replicated: router.under_replicated(),
         messages_pending: router.stats().pending_sends(),

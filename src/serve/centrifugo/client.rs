@@ -516,11 +516,6 @@ impl Client {
         } else {
             out.accept_connect(greeting.into_reply(self.connect_id));
         }
-        if matches!(inbox_start, Some((_, Some(false)))) {
-            // The client is skipping messages. Ping it so that its pong acknowledges them, or they
-            // would be delivered to the user's next connection.
-            self.inbox.ping(out);
-        }
     }
 
     /// Replies to `connect` once its join has completed.

@@ -130,11 +130,8 @@ impl Login for Handshake {
             authenticated.map_err(|error| self.rejection(id, &error))?;
         // Decide where delivery from the inbox starts.
         let resume = match inbox_position(&connect, &principal.user) {
-            None => Resume::Unread,
-            // Ringpost did not issue this position, so the client is migrating from Centrifugo.
-            // Backends publish to both servers during a migration, which means that the client has
-            // already received the earlier messages.
-            Some(Resume::Unknown) => Resume::Now,
+            // A client that is migrating from Centrifugo has a position that Ringpost did not issue.
+            None | Some(Resume::Unknown) => Resume::Unread,
             Some(resume) => resume,
         };
         // Build the protocol state and the session's configuration.

@@ -6,12 +6,13 @@ use std::time::Duration;
 use ringpost_base::config::millis;
 use ringpost_cluster::ring::PartitionId;
 use ringpost_cluster::ring::view::Member;
-use ringpost_common::config::Quotas;
+use ringpost_common::config::{Quotas, RoomConfig};
 use ringpost_common::id::StreamKey;
 use ringpost_common::metrics::counters::Counters;
 use ringpost_replication::Millis;
 
 use crate::model::Consumer;
+use crate::model::limits::FOREVER;
 use crate::model::{FeedFilter, LimitRules, StreamLimits, Version};
 use crate::sender_tombstones::SenderTombstones;
 
@@ -66,17 +67,26 @@ impl PartitionConfig {
         Some(Version::at_ms(unix_ms.saturating_sub(age_ms)))
     }
 
-    /// Returns the longest retention of any stream's messages, excluding conversations.
-    pub(crate) fn age_max_ms(&self, rules: &dyn LimitRules) -> Millis {
-        let defaults = self.inboxes.age_max_ms.max(self.rooms.age_max_ms);
+    /// Returns the longest time for which an inbox or a plain room replays a message.
+    pub(crate) fn longest_replay_ms(&self, rules: &dyn LimitRules) -> Millis {
+        let defaults = self.inboxes.replay_ms().max(self.rooms.age_max_ms);
         defaults.max(rules.longest_age_ms())
     }
 
+    /// Returns the minimum time for which a position in a conversation stays valid.
+    pub(crate) fn conversation_position_ms(&self) -> Millis {
+        match self.conversations.age_max_ms {
+            FOREVER => millis(RoomConfig::ARCHIVED_AGE),
+            age_ms => age_ms,
+        }
+    }
+
     /// Returns how long a node's index keeps a sender tombstone. Only the partition of the sender's
-    /// inbox knows when the tombstone expires, so elsewhere it must outlast the messages.
+    /// inbox knows when the tombstone expires, so elsewhere it gets the longest of our periods.
     pub fn sender_tombstones_ms(&self, rules: &dyn LimitRules) -> Millis {
-        let age_ms = self.age_max_ms(rules).max(self.conversations.age_max_ms);
-        self.absence_ms.max(age_ms)
+        self.absence_ms
+            .max(self.longest_replay_ms(rules))
+            .max(self.conversation_position_ms())
     }
 }
 
@@ -151,7 +161,7 @@ impl<'a> Context<'a> {
     pub fn position_ms(&self) -> u64 {
         self.config
             .inboxes
-            .age_max_ms
+            .replay_ms()
             .max(self.config.rooms.age_max_ms)
     }
 

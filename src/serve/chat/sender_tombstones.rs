@@ -4,8 +4,8 @@
 //! Instead, it is stored once, as [`Key::Sent`] in the user's inbox, and each node keeps an
 //! in-memory index of these tombstones. A node populates the index from removal requests, from its
 //! disk, from each partition that it starts serving, and from every peer on each new connection. It
-//! keeps a tombstone for `--max-absence`, or until all messages from that time have expired if that
-//! is later.
+//! keeps a tombstone for at least `--max-absence`, after which no replica with the messages can
+//! return.
 //!
 //! An owner looks for covered messages whenever its index grows and whenever it opens a partition,
 //! and removes them with an ordinary tombstone in their stream. New messages are assigned a version

@@ -903,6 +903,7 @@ fn take_over(tx: &mut Transaction<'_>, _: &mut Schedule, shared: &mut Shared) {
     erasure::index_sender_tombstones(tx, &inboxes.cloned().collect::<Vec<_>>());
     erasure::remove_sent(tx);
     upkeep::close_interrupted(tx);
+    retention::take_over(tx);
     shared.unread.await_all(tx);
 }
 

@@ -147,7 +147,6 @@ impl Workload for Chat {
             ids_ms: if expirable.ids { 5000 } else { 1 << 40 },
             low_watermarks_ms: MESSAGE_TTL_MS,
             tombstones_ms: TOMBSTONE_TTL_MS,
-            expires_conversations: true,
             longest_ms: MESSAGE_TTL_MS,
             shortest_ms: TOMBSTONE_TTL_MS,
             node_bytes_max: usize::MAX,

@@ -7,6 +7,8 @@
 mod chat {
     pub mod costs;
     pub mod passivation;
+    pub mod positions;
+    pub mod retention;
 }
 mod cli {
     pub mod dev;

@@ -48,7 +48,7 @@ pub struct Fence {
 /// Returns whether a replica needs a sync, and has not appended one yet.
 pub(crate) fn is_needed(replica: &Replica) -> bool {
     let sync = replica.sync_state();
-    sync.synced_at <= sync.unsynced_at || sync.synced_at < replica.history().first_after_loss()
+    !sync.is_archived() || sync.synced_at < replica.history().first_after_loss()
 }
 
 /// Returns whether a replica may have lost data since its last sync. The next one then reloads all
@@ -77,7 +77,7 @@ pub fn finish(tx: &mut Transaction<'_>, ticket: SyncTicket, fence: &Fence) -> Ve
     }
     let replica = tx.replica();
     let sync = replica.sync_state();
-    let has_unreported_writes = sync.synced_at <= sync.unsynced_at || fence.is_loss_accepted;
+    let has_unreported_writes = !sync.is_archived() || fence.is_loss_accepted;
     // A sync that was interrupted leaves a generation without writes, which changes nothing.
     let unused = Sequence {
         generation: ticket.known.generation + 1,
@@ -264,8 +264,7 @@ pub fn displace(tx: &mut Transaction<'_>) {
 
 /// Records that this owner has no archive, so that a later one reports what it has written.
 pub(crate) fn detach(tx: &mut Transaction<'_>) {
-    let sync = tx.replica().sync_state();
-    if !tx.ctx.has_archive() && sync.synced_at > sync.unsynced_at {
+    if !tx.ctx.has_archive() && tx.replica().sync_state().is_archived() {
         tx.append(&Operation::Unsync);
     }
 }

@@ -358,7 +358,7 @@ fn restore_portion(tx: &mut Transaction<'_>, saved: SavedStream) -> Result<Skipp
         tx.append_all(tally::note_dropped_operation(tx.replica(), &stream, newest));
     }
     let expired = tx.replica().stream(&stream).filter(|_| !is_conversation);
-    if let Some(through) = expired.and_then(|all| all.expired(ctx.now_ms(), &limits)) {
+    if let Some(through) = expired.and_then(|all| all.expired(&stream, ctx.now_ms(), &limits)) {
         let drop = retention::drop_operation(tx.replica(), &stream, through, tx.committed());
         tx.append_all(drop);
     }

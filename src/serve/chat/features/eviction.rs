@@ -1,8 +1,8 @@
 //! Selects history to evict when a node runs low on memory or a user nears their quota.
 //!
 //! The oldest history is evicted first, across all streams and partitions, except that
-//! conversations come after everything else. A node also holds replicas of partitions that it does
-//! not own and cannot modify, so eviction takes two steps:
+//! conversations come after everything else, and only if an archive has them. A node also holds
+//! replicas of partitions that it does not own and cannot modify, so eviction takes two steps:
 //!
 //! 1. The node that is low on memory scans all its replicas in a [`Survey`], which yields an offset
 //!    for each partition.
@@ -89,14 +89,15 @@ impl Eviction {
         let operation = |(key, stream): (&StreamKey, &Stream)| {
             let first = stream.targets_after(0).next()?;
             let is_old = first.offset <= self.through.offset;
-            let is_selected = is_old && stream.pins_last == self.for_conversations;
+            let is_selected = is_old && stream.is_conversation() == self.for_conversations;
             let end = is_selected.then(|| history_end(key, stream))?;
             // A loaded message is history once its changes are compacted, and thus committed.
             let is_history = |entry: &&Entry| {
                 if entry.is_loaded() {
                     !entry.can_compact(Offset::MAX)
                 } else {
-                    entry.offset <= end
+                    // The requester may believe in an archive that this replica does not have.
+                    entry.offset <= end.min(stream.history_end(key))
                 }
             };
             let old = stream
@@ -178,7 +179,7 @@ impl Survey {
     pub fn read(&mut self, partition: PartitionId, replica: &Replica) {
         for (key, stream) in replica.streams().iter() {
             let last = stream.entries.back().map(|entry| entry.offset);
-            let is_conversation = stream.pins_last;
+            let is_conversation = stream.is_conversation();
             for entry in stream.history(key) {
                 let rank = Rank {
                     is_conversation,

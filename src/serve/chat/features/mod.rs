@@ -21,6 +21,7 @@ pub mod feed_trim;
 pub mod history;
 pub mod import;
 mod import_progress;
+pub mod inbox_positions;
 pub mod member_check;
 pub mod members;
 pub mod notice_timers;

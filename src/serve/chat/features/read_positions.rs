@@ -11,6 +11,7 @@ use ringpost_common::rpc::Rpc;
 use ringpost_replication::{Millis, Offset, Position};
 use serde::{Deserialize, Serialize};
 
+use crate::features::inbox_positions::received_through;
 use crate::features::{archived_rows, events, retention, tally};
 use crate::model::{
     Key, MembershipRecord, Number, Operation, ReadMark, Row, Value, Version, Versioned,
@@ -138,13 +139,15 @@ pub fn count_operation(replica: &Replica, read: &ReadMark, next: Number) -> Opti
     })
 }
 
-/// Marks a user's inbox as read up to a position. Unknown positions are ignored.
+/// Marks a user's inbox as read up to a position, but no further than it has been delivered.
+/// Unknown positions are ignored.
 pub fn acknowledge(tx: &mut Transaction<'_>, user: &UserId, position: Position) {
     let inbox = StreamKey::from(user);
     let through = read_at(tx.replica(), position, tx.committed());
     let Some((through, stream)) = through.zip(tx.replica().stream(&inbox)) else {
         return;
     };
+    let through = through.min(received_through(tx.view(), stream, position));
     if stream.read_by(through).next().is_none() && stream.last_change(through) <= stream.read {
         return;
     }

@@ -4,8 +4,8 @@
 //! appends an [`Operation::Age`] every 10 minutes, or more often if retention is short. Each
 //! records the time elapsed since the previous one, so all replicas agree on the age of an offset.
 //!
-//! A conversation's last message does not keep its epoch from expiring. Only a partition with a
-//! tally retains epochs for `--conversation-age`.
+//! Epochs last as long as a message that was stored in them, except for a conversation's last one.
+//! Only a partition with a tally retains epochs for `--conversation-age`.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +20,7 @@ use crate::model::limits::LOW_WATERMARK_BYTES;
 use crate::model::tally::runs_of;
 use crate::model::{Entry, Operation, Stream, StreamLimits};
 use crate::state::{Replica, State};
-use crate::transaction::Transaction;
+use crate::transaction::{Event, Transaction};
 
 /// Maximum interval between sweeps.
 const SWEEP_MAX_MS: Millis = 30_000;
@@ -44,10 +44,7 @@ pub struct RetentionPolicy {
     /// How long an empty stream keeps its own low watermark.
     pub low_watermarks_ms: Millis,
     pub tombstones_ms: Millis,
-    /// Whether conversations without members expire after `tombstones_ms`. With an archive, they
-    /// are passivated instead.
-    pub expires_conversations: bool,
-    /// The time after which every stream's messages have expired. Epochs are kept this long.
+    /// The minimum time for which epochs are kept.
     pub longest_ms: Millis,
     /// The shortest retention period, which determines the sweep interval.
     pub shortest_ms: Millis,
@@ -60,10 +57,10 @@ pub struct RetentionPolicy {
 impl RetentionPolicy {
     fn new(ctx: &Context<'_>, replica: &Replica) -> Self {
         let config = ctx.config;
-        let inbox_ms = config.inboxes.age_max_ms;
+        let inbox_ms = config.inboxes.replay_ms();
         let room_ms = config.rooms.age_max_ms;
         let conversation_ms = (replica.rows().has_tallies() || !replica.stubs().is_empty())
-            .then_some(config.conversations.age_max_ms);
+            .then(|| config.conversation_position_ms());
         Self {
             ids_ms: config.ids_ms,
             shortest_ms: config
@@ -74,9 +71,8 @@ impl RetentionPolicy {
                 .min(config.archive_age_ms.unwrap_or(Millis::MAX))
                 .min(config.absence_ms),
             tombstones_ms: config.absence_ms,
-            expires_conversations: !ctx.has_archive() && replica.sync_state().synced_at == 0,
             longest_ms: config
-                .age_max_ms(ctx.rules)
+                .longest_replay_ms(ctx.rules)
                 .max(conversation_ms.unwrap_or(0)),
             low_watermarks_ms: ctx.position_ms(),
             node_bytes_max: config.node_bytes_max,
@@ -122,7 +118,7 @@ impl Retention {
         }
 
         let replica = tx.replica();
-        let limits = |key: &StreamKey| ctx.limits_as(key, replica.rows().is_conversation(key));
+        let limits = |key: &StreamKey| limits_of(ctx, replica, key);
         let policy = RetentionPolicy::new(ctx, replica);
         let sweep = self.sweep(
             ctx.now_ms(),
@@ -156,7 +152,7 @@ impl Retention {
         let mut operations = Vec::new();
         let mut expired = 0;
         for (key, stream) in replica.streams().iter() {
-            if let Some(through) = stream.expired(now, &limits(key)) {
+            if let Some(through) = stream.expired(key, now, &limits(key)) {
                 let unread = stream.read_by(through);
                 expired += if key.is_room() { 0 } else { unread.count() };
                 operations.extend(drop_operation(replica, key, through, committed));
@@ -180,10 +176,6 @@ impl Retention {
             // These must precede the drops, which modify the tallies.
             operations.splice(..0, room_tombstones::expire_operations(replica, through));
             operations.push(Operation::ExpireTombstones(through));
-        }
-        let abandoned = replica.timeline().older_than(policy.tombstones_ms);
-        if let Some(through) = abandoned.filter(|_| policy.expires_conversations) {
-            operations.extend(tally::expire_operations(replica, through));
         }
         operations.extend(old_epochs(replica, policy).map(Operation::ExpireEpochs));
         operations.extend(self.age(now, policy));
@@ -292,9 +284,39 @@ pub(crate) fn can_expire(replica: &Replica) -> bool {
     !replica.is_empty() || replica.history().has_past()
 }
 
+/// Returns the limits that apply to a stream now.
+fn limits_of(ctx: &Context<'_>, state: &State, key: &StreamKey) -> StreamLimits {
+    let is_conversation = state.rows().is_conversation(key);
+    let limits = ctx.limits_as(key, is_conversation);
+    // With an archive, the limits apply only to memory, so they must wait for its copy.
+    if is_conversation && ctx.has_archive() && !state.sync_state().is_archived() {
+        limits.keeping_all()
+    } else {
+        limits
+    }
+}
+
+/// Applies this node's limits to the rooms that it has taken over.
+///
+/// Only the previous owner knew which messages it had delivered, and only a new message makes the
+/// next one find out. A full room or node accepts none.
+pub(crate) fn take_over(tx: &mut Transaction<'_>) {
+    let (ctx, replica) = (tx.ctx, tx.replica());
+    let congested = replica.streams().iter().filter(|(key, stream)| {
+        let user_percent = ctx.config.quotas.inbox_percent;
+        key.is_room() && stream.is_congested(&limits_of(ctx, replica, key), user_percent)
+    });
+    // Hash map order would make simulations nondeterministic.
+    let rooms: BTreeSet<_> = congested.map(|(room, _)| room.clone()).collect();
+    for room in rooms {
+        trim(tx, &room);
+        tx.emit(Event::Congested(room));
+    }
+}
+
 /// Returns whether [`trim`] may find something to drop.
 pub(crate) fn has_surplus(ctx: &Context<'_>, state: &State, key: &StreamKey) -> bool {
-    let limits = ctx.limits_as(key, state.rows().is_conversation(key));
+    let limits = limits_of(ctx, state, key);
     state
         .stream(key)
         .is_some_and(|stream| stream.has_surplus(&limits))
@@ -303,7 +325,7 @@ pub(crate) fn has_surplus(ctx: &Context<'_>, state: &State, key: &StreamKey) -> 
 /// Drops a stream's oldest read messages if it has too many.
 pub fn trim(tx: &mut Transaction<'_>, key: &StreamKey) {
     let replica = tx.replica();
-    let limits = tx.ctx.limits_as(key, replica.rows().is_conversation(key));
+    let limits = limits_of(tx.ctx, replica, key);
     tx.append_all(trim_operation(
         replica,
         key,

@@ -167,9 +167,9 @@ fn admit_message(
 ) -> Result<Vec<Offset>, Outcome> {
     let stream = tx.replica().stream(key);
     let last = stream.and_then(Stream::pinned_message);
-    tx.replica()
-        .budget()
-        .check_fits_replacing(message.charge(), last)?;
+    let budget = tx.replica().budget();
+    budget.check_fits_replacing(message.charge(), last)?;
+    budget.check_peers(tx.ctx.now_ms())?;
     let Some(stream) = stream else {
         return Ok(Vec::new());
     };

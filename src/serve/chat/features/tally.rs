@@ -1,9 +1,8 @@
 //! Numbers a conversation's messages, and keeps its [`Tally`] up to date as they are dropped,
 //! deleted or removed.
 //!
-//! A room is a conversation for as long as it has a tally: from its first member until it is erased
-//! or, without an archive, [expires](expire_operations). If data loss removes the tally but leaves
-//! members, the new owner starts a new one.
+//! A room is a conversation for as long as it has a tally: from its first member until it is
+//! erased. If data loss removes the tally but leaves members, the new owner starts a new one.
 
 use std::sync::Arc;
 
@@ -12,8 +11,8 @@ use ringpost_replication::Offset;
 
 use crate::model::tally::{join, normalize_trail, runs_of};
 use crate::model::{
-    Entry, Key, Milestone, Number, Operation, Recount, Run, Tally, Value, Version, Versioned,
-    record,
+    Entry, Key, Milestone, Number, Operation, Recount, Run, Stream, Tally, Value, Version,
+    Versioned, record,
 };
 use crate::state::Replica;
 use crate::transaction::Transaction;
@@ -216,27 +215,6 @@ pub(super) fn milestone_before(entry: &Entry, newest: Version) -> Milestone {
     }
 }
 
-/// Returns the operations that end the conversations that have had no member, no new message and no
-/// new data since the offset `through`. They become plain rooms, and lose their table rows.
-pub(crate) fn expire_operations(
-    replica: &Replica,
-    through: Offset,
-) -> impl Iterator<Item = Operation> {
-    let rows = replica.rows();
-    let is_expired = move |room: &&StreamKey| {
-        last_offset(replica, room).max(rows.members_changed(room)) <= through
-    };
-    // Delete the tally last, so that the next owner finishes the job after a failover.
-    rows.memberless().filter(is_expired).flat_map(|room| {
-        let tally = rows
-            .get(room, &Key::Tally)
-            .map(|state| (&Key::Tally, state));
-        rows.table_rows(room).chain(tally).map(|(key, state)| {
-            Operation::put(room, key.clone(), Versioned::removed(state.version))
-        })
-    })
-}
-
 /// The trigger that updates a room's tally after messages are dropped, removed or deleted.
 pub(super) fn recount_trigger(tx: &Transaction<'_>, operation: &Operation) -> Vec<Operation> {
     if !tx.ctx.has_archive() {
@@ -254,7 +232,7 @@ fn dropped_from_conversation<'a>(
 ) -> impl Iterator<Item = &'a Entry> {
     let dropped = replica
         .streams()
-        .dropped_by(operation, |stream| stream.pins_last);
+        .dropped_by(operation, Stream::is_conversation);
     let entries = dropped.into_iter().flat_map(|(_, entries)| entries);
     entries.filter(|entry| !entry.is_deleted_as_of(Offset::MAX))
 }

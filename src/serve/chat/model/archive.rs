@@ -35,6 +35,13 @@ pub struct SyncState {
     pub unsynced_at: Offset,
 }
 
+impl SyncState {
+    /// Returns whether every message is in the archive or on its way there.
+    pub fn is_archived(self) -> bool {
+        self.synced_at > self.unsynced_at
+    }
+}
+
 /// The first 128 bits of the SHA-256 hash of a room's name. Users choose room names, so they must
 /// not be able to forge a collision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -1,12 +1,13 @@
 //! Memory accounting for a node and for each user's quota on it.
 //!
-//! Memory is either *history* or *pinned*. History is data that readers have already received:
-//! acknowledged inbox messages, and room messages. The [`Evictor`](crate::Evictor) frees it when
-//! memory runs low. Everything else is pinned and cannot be evicted. Only pinned data can cause a
-//! message to be rejected.
+//! Memory is either *history* or *pinned*. History is data that readers have already received, and
+//! that nobody relies on memory to keep: acknowledged inbox messages, and the messages of plain
+//! rooms and archived conversations. The [`Evictor`](crate::Evictor) frees it when memory runs low.
+//! Everything else is pinned and cannot be evicted. Only pinned data can cause a message to be
+//! rejected.
 //!
-//! The last message of a conversation is also pinned, and counts toward its sender's quota until
-//! the next message replaces it.
+//! The last message of an archived conversation is also pinned, and counts toward its sender's
+//! quota until the next message replaces it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Add;
@@ -38,6 +39,8 @@ const EXCHANGE_RESERVE: usize = 32;
 /// Delete tombstones may exceed a user's quota by 1/4, so that a user at the quota can still delete
 /// messages.
 const TOMBSTONE_RESERVE: usize = 4;
+/// Percentage of a quota that a user's pinned data must exceed to count as near it.
+const NEAR_QUOTA_PERCENT: u8 = 70;
 /// Number of lock stripes for user accounts, chosen to exceed the CPU count of most machines.
 const LOCKS: usize = 16;
 /// Eviction starts when less than 1/16 of a limit is free, and continues until 2/16 are free.
@@ -49,6 +52,9 @@ pub(crate) const WORTHWHILE: usize = 64;
 /// The range of pinned memory, as percentages of the limit, over which [`Budget::pressure`] rises.
 /// It ends well below [`USERS_PERCENT`], because passivation takes a database transaction.
 const PRESSURE_PERCENT: [u8; 2] = [40, 70];
+/// The pressure of a node whose pinned data exceeds its limit by more than 1/16. Only replicas can
+/// push it that far, so their owners must stop accepting messages.
+const OVERFULL: u8 = u8::MAX;
 /// How long a peer's pressure counts. Peers report it once per second.
 const PEER_PRESSURE_MS: Millis = 2500;
 
@@ -187,8 +193,11 @@ pub struct Budget {
     backlog_shares: Mutex<BTreeMap<BacklogShare, usize>>,
     /// The highest [pressure](Self::pressure) that a peer has reported, and when it expires.
     peer_pressure: Mutex<(u8, Millis)>,
+    /// The time until which some peer counts as [`OVERFULL`].
+    peer_overfull_ms: AtomicU64,
     users: [Mutex<Users>; LOCKS],
     waits: AtomicU64,
+    users_near_quota: AtomicUsize,
 }
 
 impl Default for Budget {
@@ -213,8 +222,10 @@ impl Budget {
             is_backlog_shared: AtomicBool::new(false),
             backlog_shares: Mutex::default(),
             peer_pressure: Mutex::default(),
+            peer_overfull_ms: AtomicU64::new(0),
             users: Default::default(),
             waits: AtomicU64::new(0),
+            users_near_quota: AtomicUsize::new(0),
         }
     }
 
@@ -287,8 +298,34 @@ impl Budget {
             .min(100)
     }
 
-    /// Records a peer's [pressure](Self::pressure). The peer may replicate this node's partitions.
+    /// Returns the pressure that peers need to know of, if any. Without an archive, all that they
+    /// can do is to stop accepting messages.
+    pub fn pressure_to_report(&self, has_archive: bool) -> Option<u8> {
+        if self.usage().pinned > self.bytes_max.saturating_add(self.bytes_max / STEPS) {
+            return Some(OVERFULL);
+        }
+        Some(self.pressure()).filter(|pressure| has_archive && *pressure > 0)
+    }
+
+    /// Checks that the peers, which replicate what this node accepts, have memory left.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Outcome::NodeFull`] if one has not.
+    pub(crate) fn check_peers(&self, now: Millis) -> Result<(), Outcome> {
+        if now < self.peer_overfull_ms.load(Ordering::Relaxed) {
+            return Err(Outcome::NodeFull);
+        }
+        Ok(())
+    }
+
+    /// Records what a peer has [reported](Self::pressure_to_report). The peer may replicate this
+    /// node's partitions.
     pub fn note_peer_pressure(&self, now: Millis, pressure: u8) {
+        if pressure == OVERFULL {
+            self.peer_overfull_ms
+                .store(now + PEER_PRESSURE_MS, Ordering::Relaxed);
+        }
         let mut known = locked(&self.peer_pressure);
         if pressure >= known.0 || now >= known.1 {
             *known = (pressure.min(100), now + PEER_PRESSURE_MS);
@@ -309,6 +346,11 @@ impl Budget {
     /// Returns the number of times that a message had to wait for eviction.
     pub fn waits(&self) -> u64 {
         self.waits.load(Ordering::Relaxed)
+    }
+
+    /// Returns the number of users whose pinned data fills most of their quota.
+    pub fn users_near_quota(&self) -> usize {
+        self.users_near_quota.load(Ordering::Relaxed)
     }
 
     /// Returns the memory charged to an author.
@@ -494,6 +536,12 @@ impl Budget {
         match [old, new].map(|usage| usage.is_short_quota(self.user_bytes_max)) {
             [false, true] => _ = users.short.insert(author),
             [true, false] => _ = users.short.remove(&author),
+            _ => {}
+        }
+        let near_bytes = percent_of(self.user_bytes_max, NEAR_QUOTA_PERCENT);
+        match [old, new].map(|usage| usage.pinned > near_bytes) {
+            [false, true] => _ = self.users_near_quota.fetch_add(1, Ordering::Relaxed),
+            [true, false] => _ = self.users_near_quota.fetch_sub(1, Ordering::Relaxed),
             _ => {}
         }
         if new == Usage::NONE {

@@ -39,6 +39,11 @@ pub const EVENT_BYTES: usize = 320;
 /// Size of an empty stream's low watermark, in bytes.
 pub const LOW_WATERMARK_BYTES: usize = 28;
 
+/// The maximum age of messages that never expire.
+pub const FOREVER: Millis = Millis::MAX;
+/// How long an inbox without a maximum age replays a message that has been acknowledged: 24 hours.
+const REPLAY_MS: Millis = 24 * 3_600_000;
+
 /// Minimum number of messages that one user may have waiting in an inbox, regardless of the quota.
 pub const USER_MESSAGES_MIN: usize = 20;
 /// Like [`USER_MESSAGES_MIN`], but in bytes. It equals the default maximum message size.
@@ -155,7 +160,7 @@ pub struct StreamLimits {
     pub read_max: usize,
     /// Maximum total size of retained read messages, in bytes, with the same slack of 1/64.
     pub read_bytes_max: usize,
-    /// Age at which a message is dropped, whether or not it has been read.
+    /// Age at which a message is dropped, whether or not it has been read, or [`FOREVER`].
     pub age_max_ms: Millis,
     /// Maximum number of messages that the stream accepts within the deduplication window.
     pub ids_max: usize,
@@ -163,6 +168,25 @@ pub struct StreamLimits {
 }
 
 impl StreamLimits {
+    /// Returns these limits without those that drop messages.
+    #[must_use]
+    pub fn keeping_all(self) -> Self {
+        Self {
+            read_max: usize::MAX,
+            read_bytes_max: usize::MAX,
+            age_max_ms: FOREVER,
+            ..self
+        }
+    }
+
+    /// Returns the age at which an inbox drops a message that has been acknowledged.
+    pub(crate) fn replay_ms(&self) -> Millis {
+        match self.age_max_ms {
+            FOREVER => REPLAY_MS,
+            age_ms => age_ms,
+        }
+    }
+
     /// Returns one user's quota: `percent` percent of these limits, but at least enough for an
     /// ordinary conversation.
     pub(crate) fn per_user(&self, percent: u8) -> Self {

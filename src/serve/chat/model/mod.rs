@@ -41,7 +41,7 @@ pub use self::entry::{Arrival, Entry};
 pub use self::feed_event::{
     Consumer, EventKind, FeedAccount, FeedEvent, FeedFilter, Gap, UnreadCount,
 };
-pub use self::limits::{LimitRules, StreamLimits, WhenFull, percent_of};
+pub use self::limits::{FOREVER, LimitRules, StreamLimits, WhenFull, percent_of};
 pub use self::member::{
     Details, Grant, IndexChange, MemberDetails, Membership, MembershipRecord, Permissions,
     SendCondition,

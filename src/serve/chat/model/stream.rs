@@ -1,6 +1,6 @@
 //! [`Stream`], the ordered messages of one inbox or room, with its read position and limit checks.
 
-use std::cell::OnceCell;
+use std::cell::{Cell, OnceCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
@@ -25,6 +25,22 @@ use crate::model::version::Version;
 /// Streams with up to this many messages are scanned for duplicates without an index.
 const SHORT_MESSAGES: usize = 16;
 
+/// Maximum number of stored messages that count as recent when their arrival was not counted, as
+/// after a restart. Otherwise, a long conversation would start out over its ID limit.
+const PRESUMED_RECENT_MAX: usize = 10_000;
+
+/// Which of a room's messages must not be evicted.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum Pins {
+    /// None, because the stream is not a conversation.
+    #[default]
+    Nothing,
+    /// The last one, which room lists show. The archive has the others.
+    Last,
+    /// All, because memory has the only copy.
+    All,
+}
+
 /// A non-empty inbox or room.
 #[derive(Debug, Clone, Default)]
 pub struct Stream {
@@ -45,14 +61,16 @@ pub struct Stream {
     pub last: Offset,
     /// Whether `low_watermark` comes from this stream rather than from the partition's default.
     pub(crate) has_dropped: bool,
-    /// Whether the stream is a conversation, which pins its last message. The replica keeps this
-    /// consistent with its rows.
-    pub(crate) pins_last: bool,
+    /// The replica keeps this consistent with its rows and its sync state.
+    pub(crate) pins: Pins,
+    /// The offset through which this node has sent an inbox to sessions. It is not replicated. See
+    /// [`inbox_positions`](crate::features::inbox_positions).
+    pub(crate) sent: Cell<Offset>,
     /// Offset of this inbox's last `unread` notice, or 0.
     pub notice: Offset,
-    bytes: u32,
-    read_messages: u32,
-    read_bytes: u32,
+    bytes: usize,
+    read_messages: usize,
+    read_bytes: usize,
     /// Recent message counts, for the ID limit. `None` while the stream is short and has dropped
     /// nothing, in which case all stored messages count as recent.
     pub(crate) recent: Option<Box<RecentCounts>>,
@@ -192,28 +210,32 @@ impl Stream {
 
     pub fn unread(&self) -> Amount {
         Amount {
-            messages: self.entries.len() - self.read_messages as usize,
-            bytes: (self.bytes - self.read_bytes) as usize,
+            messages: self.entries.len() - self.read_messages,
+            bytes: self.bytes - self.read_bytes,
         }
     }
 
     /// Returns the stream's memory usage as counted by the budget, in bytes.
     pub fn memory_bytes(&self) -> usize {
         let changes = self.changes.as_ref().map_or(0, |index| index.bytes);
-        STREAM_BYTES + self.entries.len() * ENTRY_BYTES + self.bytes as usize + changes
+        STREAM_BYTES + self.entries.len() * ENTRY_BYTES + self.bytes + changes
     }
 
     /// Returns the offset through which the budget counts messages as history.
     ///
-    /// In a room, all messages except the [pinned](Self::pinned_message) one count as history,
-    /// because only the owner knows which have been delivered. The rest will be delivered shortly,
-    /// and the owner does not evict them until then.
+    /// In a room, all messages that are not [pinned](Pins) count as history, because only the owner
+    /// knows which have been delivered. The rest will be delivered shortly, and the owner does not
+    /// evict them until then.
     pub(crate) fn history_end(&self, key: &StreamKey) -> Offset {
-        if key.is_room() {
-            Offset::MAX
-        } else {
-            self.read
+        match self.pins {
+            Pins::All => 0,
+            _ if key.is_room() => Offset::MAX,
+            _ => self.read,
         }
+    }
+
+    pub(crate) fn is_conversation(&self) -> bool {
+        self.pins != Pins::Nothing
     }
 
     /// Returns the messages that the budget counts as history, oldest first.
@@ -222,22 +244,25 @@ impl Stream {
         let count = self
             .entries
             .len()
-            .saturating_sub(usize::from(self.pins_last));
+            .saturating_sub(usize::from(self.is_conversation()));
         let stored = self.entries.range(..count);
         let stored = stored.take_while(move |entry| entry.offset <= end);
         merge(stored, self.loaded.iter(), |entry| entry.offset)
     }
 
-    /// Returns the account and memory usage of a conversation's last message, which is never
-    /// evicted.
+    /// Returns the account and memory usage of the message that is pinned only because it is an
+    /// archived conversation's last.
     pub fn pinned_message(&self) -> Option<(Author, usize)> {
-        let last = self.pins_last.then(|| self.entries.back())??;
+        let last = (self.pins == Pins::Last).then(|| self.entries.back())??;
         let (author, usage) = last.charge(Offset::MAX);
         Some((author, usage.total()))
     }
 
     /// Splits [`Self::memory_bytes`] into pinned data and history.
     pub(crate) fn usage(&self, key: &StreamKey) -> Usage {
+        if self.pins == Pins::All {
+            return Usage::pinned(self.memory_bytes());
+        }
         let unread = self.unread();
         if key.is_room() || unread.messages == 0 {
             let last_bytes = self.pinned_message().map_or(0, |(_, bytes)| bytes);
@@ -379,7 +404,7 @@ impl Stream {
     }
 
     fn unread_entries(&self) -> impl Iterator<Item = &Entry> + Clone {
-        self.entries.range(self.read_messages as usize..)
+        self.entries.range(self.read_messages..)
     }
 
     /// Counts the recent messages from `author`, or from everyone if it is `None`.
@@ -389,7 +414,8 @@ impl Stream {
         }
         let is_by_author =
             |entry: &&Entry| author.is_none_or(|author| entry.message.author == author);
-        self.entries.iter().filter(is_by_author).count()
+        let newest = self.entries.iter().rev().take(PRESUMED_RECENT_MAX);
+        newest.filter(is_by_author).count()
     }
 
     /// Adds a new message and counts it as recent.
@@ -413,9 +439,9 @@ impl Stream {
 
     /// Updates the byte counts after the message at `offset` has changed size.
     pub(crate) fn resize(&mut self, offset: Offset, before: usize, after: usize) {
-        self.bytes = self.bytes + count(after) - count(before);
+        self.bytes = self.bytes + after - before;
         if offset <= self.read {
-            self.read_bytes = self.read_bytes + count(after) - count(before);
+            self.read_bytes = self.read_bytes + after - before;
         }
     }
 
@@ -423,9 +449,9 @@ impl Stream {
     fn count_recent(&mut self) {
         self.recent.get_or_insert_with(|| {
             let mut recent = Box::<RecentCounts>::default();
-            self.entries
-                .iter()
-                .for_each(|entry| recent.count(entry.message.author));
+            for entry in self.entries.iter().rev().take(PRESUMED_RECENT_MAX) {
+                recent.count(entry.message.author);
+            }
             recent
         });
     }
@@ -448,7 +474,7 @@ impl Stream {
             // Most inboxes hold one message, but `VecDeque` would start with four slots.
             self.entries.reserve_exact(1);
         }
-        let bytes = count(entry.message.size());
+        let bytes = entry.message.size();
         self.bytes += bytes;
         if entry.offset <= self.read {
             self.read_messages += 1;
@@ -464,23 +490,23 @@ impl Stream {
     pub(crate) fn mark_read(&mut self, through: Offset) -> usize {
         let newly_read = amount(self.read_by(through));
         self.read = self.read.max(through);
-        self.read_messages += count(newly_read.messages);
-        self.read_bytes += count(newly_read.bytes);
+        self.read_messages += newly_read.messages;
+        self.read_bytes += newly_read.bytes;
         newly_read.messages
     }
 
     /// Moves the read position in either direction, and returns the indexes of the messages passed.
     pub(crate) fn set_read(&mut self, read: Offset) -> Range<usize> {
-        let before = self.read_messages as usize;
+        let before = self.read_messages;
         let after = self.index_after(read);
         let passed = before.min(after)..before.max(after);
-        let bytes = count(amount(self.entries.range(passed.clone())).bytes);
+        let bytes = amount(self.entries.range(passed.clone())).bytes;
         if after < before {
             self.read_bytes -= bytes;
         } else {
             self.read_bytes += bytes;
         }
-        (self.read, self.read_messages) = (read, count(after));
+        (self.read, self.read_messages) = (read, after);
         passed
     }
 
@@ -493,7 +519,7 @@ impl Stream {
     /// Returns whether the read messages exceed a limit by more than 1/64. The slack lets a single
     /// operation drop several messages.
     pub(crate) fn has_surplus(&self, limits: &StreamLimits) -> bool {
-        let exceeds = |value: u32, limit: usize| (value - value / 64) as usize > limit;
+        let exceeds = |value: usize, limit: usize| value - value / 64 > limit;
         exceeds(self.read_messages, limits.read_max)
             || exceeds(self.read_bytes, limits.read_bytes_max)
     }
@@ -516,7 +542,7 @@ impl Stream {
         droppable: Offset,
         spared: Option<Offset>,
     ) -> Vec<Offset> {
-        let read = self.entries.range(..self.read_messages as usize);
+        let read = self.entries.range(..self.read_messages);
         let mut by_user = ByAuthor::<Amount>::default();
         for entry in read.filter(|entry| !entry.message.is_from_backend()) {
             let own = by_user.entry(entry.message.author).or_default();
@@ -530,8 +556,8 @@ impl Stream {
                 || (all.bytes > limits.read_bytes_max && own.bytes > quota.read_bytes_max)
         };
         let mut left = Amount {
-            messages: self.read_messages as usize,
-            bytes: self.read_bytes as usize,
+            messages: self.read_messages,
+            bytes: self.read_bytes,
         };
         by_user.retain(|_, own| exceeds_quota(own, &left));
         let last = self.open_to_keep(limits);
@@ -584,9 +610,32 @@ impl Stream {
         fitting.map(|entry| (entry.offset, entry)).collect()
     }
 
-    /// Returns the offset of the last message that has reached the maximum age.
-    pub(crate) fn expired(&self, now: Millis, limits: &StreamLimits) -> Option<Offset> {
-        let is_old = |entry: &&Entry| entry.at_ms.saturating_add(limits.age_max_ms) <= now;
+    /// Returns whether a room's undelivered messages are about to hold up a sender, or to exceed
+    /// the limits on history.
+    pub(crate) fn is_congested(&self, limits: &StreamLimits, user_percent: u8) -> bool {
+        let quota = limits.per_user(user_percent);
+        let unread = self.unread();
+        unread.messages > quota.unread_max / 2
+            || unread.bytes > quota.unread_bytes_max / 2
+            || self.entries.len() > limits.read_max
+            || self.bytes > limits.read_bytes_max
+    }
+
+    /// Returns the offset of the last message that has reached its maximum age.
+    pub(crate) fn expired(
+        &self,
+        key: &StreamKey,
+        now: Millis,
+        limits: &StreamLimits,
+    ) -> Option<Offset> {
+        let is_old = |entry: &&Entry| {
+            let age_max_ms = if !key.is_room() && entry.offset <= self.read {
+                limits.replay_ms()
+            } else {
+                limits.age_max_ms
+            };
+            entry.at_ms.saturating_add(age_max_ms) <= now
+        };
         let last = self.entries.iter().take_while(is_old).last();
         last.map(|entry| entry.offset)
     }
@@ -660,7 +709,7 @@ impl Stream {
 
     /// Reverses the accounting done by [`Self::push`].
     fn uncount(&mut self, entry: &Entry) {
-        let bytes = count(entry.message.size());
+        let bytes = entry.message.size();
         self.bytes -= bytes;
         if entry.offset <= self.read {
             self.read_messages -= 1;
@@ -961,10 +1010,6 @@ fn amount<'a>(entries: impl Iterator<Item = &'a Entry>) -> Amount {
         messages: sum.messages + 1,
         bytes: sum.bytes + entry.message.size(),
     })
-}
-
-fn count(number: usize) -> u32 {
-    u32::try_from(number).unwrap_or(u32::MAX)
 }
 
 #[cfg(test)]

@@ -255,6 +255,11 @@ impl State {
             .unwrap_or(0)
     }
 
+    fn set_sync(&mut self, sync: SyncState) {
+        self.sync = sync;
+        self.streams.set_archived(sync.is_archived());
+    }
+
     /// Drops a room's messages and rows without a trace. Its IDs and feed events stay.
     fn unload(&mut self, room: &StreamKey) {
         self.streams.unload(room);
@@ -404,7 +409,7 @@ impl State {
         self.rows.set(row);
         if let Some(room) = room {
             self.streams
-                .set_pins_last(&room, self.rows.is_conversation(&room));
+                .set_conversation(&room, self.rows.is_conversation(&room));
         }
     }
 
@@ -459,8 +464,8 @@ impl State {
             self.set_row(row);
         }
         for state in chunk.streams {
-            let pins_last = self.rows.is_conversation(&state.key);
-            self.streams.install(now, state, pins_last);
+            let is_conversation = self.rows.is_conversation(&state.key);
+            self.streams.install(now, state, is_conversation);
         }
         for (key, offset) in chunk.ids {
             if self.ids.get(&key).is_none() {
@@ -637,13 +642,20 @@ impl StateMachine for State {
                 self.sync.sequence = self.sync.sequence.max(*sequence);
             }
             Operation::Sync { sequence, stubs } => {
-                (self.sync.sequence, self.sync.synced_at) = (*sequence, at);
+                self.set_sync(SyncState {
+                    sequence: *sequence,
+                    synced_at: at,
+                    ..self.sync
+                });
                 self.replace_stubs(stubs);
                 if !stubs.is_empty() {
                     self.set_horizon(at);
                 }
             }
-            Operation::Unsync => self.sync.unsynced_at = at,
+            Operation::Unsync => self.set_sync(SyncState {
+                unsynced_at: at,
+                ..self.sync
+            }),
             Operation::Passivate { room, top } => {
                 self.unload(room);
                 self.stubs.insert(Stub {
@@ -701,7 +713,7 @@ impl StateMachine for State {
         let Some(meta) = self.add_content(now, chunk) else {
             return;
         };
-        self.sync = meta.sync;
+        self.set_sync(meta.sync);
         self.unindexed = Unindexed::new(now, &meta.unindexed);
         self.stubs.replace(&meta.stubs);
         self.streams.retain(&meta.streams);
@@ -726,7 +738,7 @@ impl StateMachine for State {
         if let Some(meta) = self.add_content(now, part) {
             self.streams.add_low_watermarks(&meta);
             self.clock = meta.clock;
-            self.sync = meta.sync;
+            self.set_sync(meta.sync);
             self.unindexed = Unindexed::new(now, &meta.unindexed);
             for stub in meta.stubs.iter().copied() {
                 self.stubs.insert(stub);

@@ -104,8 +104,6 @@ pub struct Rows {
     /// The first covered key in each stream that has covered rows. The others are found on demand,
     /// so erasing a large room does not need a list of its members.
     covering: BTreeMap<StreamKey, Key>,
-    /// Rooms that have a tally, but no members.
-    memberless: BTreeSet<StreamKey>,
     /// Number of rooms that have a tally.
     tallies: usize,
     budget: Arc<Budget>,
@@ -120,7 +118,6 @@ impl Rows {
             tombstone_offsets: BTreeMap::new(),
             pending: BTreeSet::new(),
             covering: BTreeMap::new(),
-            memberless: BTreeSet::new(),
             tallies: 0,
             budget: Arc::clone(budget),
         }
@@ -222,11 +219,6 @@ impl Rows {
         covered.map(|(key, _)| key)
     }
 
-    /// Returns the conversations that have no members.
-    pub fn memberless(&self) -> impl Iterator<Item = &StreamKey> {
-        self.memberless.iter()
-    }
-
     /// Returns the streams that have rows, sorted.
     pub fn streams(&self) -> impl Iterator<Item = &StreamKey> {
         self.groups.keys()
@@ -313,7 +305,6 @@ impl Rows {
         if matches!(key, Key::Members | Key::Rooms) {
             return self.recount(&stream);
         }
-        self.update_memberless(&stream);
         // Keep `covering` at the first covered key.
         let first = self.covering.get(&stream);
         if is_covered && first.is_none_or(|first| key < *first) {
@@ -351,16 +342,6 @@ impl Rows {
             debug_assert!(group.live <= group.named);
         }
         self.find_covered(stream, None);
-        self.update_memberless(stream);
-    }
-
-    fn update_memberless(&mut self, stream: &StreamKey) {
-        let group = self.groups.get(stream);
-        if group.is_some_and(|group| group.live == 0 && group.has_tally()) {
-            self.memberless.insert(stream.clone());
-        } else {
-            self.memberless.remove(stream);
-        }
     }
 
     /// Modifies a room's tally, if it has one. `at` is the offset of the operation.
@@ -758,7 +739,6 @@ impl Rows {
         self.tombstone_count -= group.tombstone_count;
         self.tallies -= usize::from(group.has_tally());
         self.covering.remove(stream);
-        self.memberless.remove(stream);
     }
 
     /// Runs `change`, and updates the node's memory usage.

@@ -8,6 +8,7 @@ use ringpost_replication::{Millis, Offset};
 
 use crate::model::limits::{LOW_WATERMARK_BYTES, shrink};
 use crate::model::message::stream_hash;
+use crate::model::stream::Pins;
 use crate::model::{
     Budget, ChangeStep, Entry, MessageName, Operation, Row, Stream, StreamHash, Usage,
 };
@@ -25,6 +26,8 @@ pub struct Streams {
     low_watermarks: HashMap<StreamHash, Offset>,
     /// The low watermark of every stream that is in neither `map` nor `low_watermarks`.
     default_low_watermark: Offset,
+    /// What a conversation pins, which depends on whether the partition has an archive.
+    conversation_pins: Pins,
     budget: Arc<Budget>,
 }
 
@@ -35,6 +38,7 @@ impl Streams {
             changing: BTreeSet::new(),
             low_watermarks: HashMap::new(),
             default_low_watermark: 0,
+            conversation_pins: Pins::All,
             budget: Arc::clone(budget),
         }
     }
@@ -202,19 +206,19 @@ impl Streams {
 
     // ---- Writes ---------------------------------------------------------------------------------
 
-    /// Appends or loads a message. `pins_last` returns whether the stream is a conversation.
+    /// Appends or loads a message.
     pub(super) fn append(
         &mut self,
         key: &StreamKey,
         entry: Entry,
-        pins_last: impl FnOnce() -> bool,
+        is_conversation: impl FnOnce() -> bool,
     ) {
         if self.map.get(key).is_none() {
             let low_watermark = self.take_low_watermark(key);
             self.insert(
                 key.clone(),
                 Stream::new(low_watermark, self.default_low_watermark),
-                pins_last(),
+                is_conversation(),
             );
         }
         self.change(key, entry.offset, |stream, budget| {
@@ -339,13 +343,35 @@ impl Streams {
         });
     }
 
-    /// Sets whether a room's last message is pinned, which it is in a conversation.
-    pub(super) fn set_pins_last(&mut self, room: &StreamKey, pins_last: bool) {
-        if let Some(stream) = self
-            .get(room)
-            .filter(|stream| stream.pins_last != pins_last)
-        {
-            self.change(room, stream.last, |stream, _| stream.pins_last = pins_last);
+    /// Sets whether a room is a conversation.
+    pub(super) fn set_conversation(&mut self, room: &StreamKey, is_conversation: bool) {
+        let pins = self.pins(is_conversation);
+        if let Some(stream) = self.get(room).filter(|stream| stream.pins != pins) {
+            self.change(room, stream.last, |stream, budget| {
+                refund(budget, stream.targets_after(0), stream.history_end(room));
+                stream.pins = pins;
+                charge(budget, stream.targets_after(0), stream.history_end(room));
+            });
+        }
+    }
+
+    /// Sets whether an archive has the partition's messages, so that conversations can drop them.
+    pub(super) fn set_archived(&mut self, is_archived: bool) {
+        let pins = if is_archived { Pins::Last } else { Pins::All };
+        if std::mem::replace(&mut self.conversation_pins, pins) != pins {
+            let conversations = self.iter().filter(|(_, stream)| stream.is_conversation());
+            let rooms: Vec<_> = conversations.map(|(room, _)| room.clone()).collect();
+            for room in &rooms {
+                self.set_conversation(room, true);
+            }
+        }
+    }
+
+    fn pins(&self, is_conversation: bool) -> Pins {
+        if is_conversation {
+            self.conversation_pins
+        } else {
+            Pins::Nothing
         }
     }
 
@@ -390,11 +416,11 @@ impl Streams {
     /// Operations affect each message independently. The installed messages therefore stay equal to
     /// the owner's as operations arrive between chunks, and the whole stream is equal once its last
     /// part is installed.
-    pub(super) fn install(&mut self, now: Millis, mut state: StreamState, pins_last: bool) {
+    pub(super) fn install(&mut self, now: Millis, mut state: StreamState, is_conversation: bool) {
         let key = &state.key;
         self.take_low_watermark(key);
         if self.map.get(key).is_none() {
-            self.insert(key.clone(), Stream::default(), pins_last);
+            self.insert(key.clone(), Stream::default(), is_conversation);
         }
         // Convert the timestamps from the sender's clock to this node's, preserving the ages.
         for entry in &mut state.entries {
@@ -438,7 +464,7 @@ impl Streams {
         let before = stream.usage(key);
         let was_changing = stream.is_changing();
         stream.last = at;
-        // The closure treats all room messages as history, so unpin a conversation's last message
+        // The closure treats an archived conversation's messages as history, so unpin the last one
         // first. Afterward, pin whichever message is then the last.
         self.budget.unpin(stream.pinned_message());
         change(stream, &self.budget);
@@ -455,9 +481,9 @@ impl Streams {
     }
 
     /// Adds an empty stream, which must not exist yet.
-    fn insert(&mut self, key: StreamKey, mut stream: Stream, pins_last: bool) {
+    fn insert(&mut self, key: StreamKey, mut stream: Stream, is_conversation: bool) {
         debug_assert!(stream.entries.is_empty() && self.get(&key).is_none());
-        stream.pins_last = pins_last;
+        stream.pins = self.pins(is_conversation);
         self.budget.replace(Usage::NONE, stream.usage(&key));
         self.map.insert(key, stream);
     }

@@ -27,7 +27,7 @@ use crate::features::erasure::TombstoneScope;
 use crate::features::members::UpdateMembers;
 use crate::features::read_positions::{self, MarkRead};
 use crate::features::summary::{Summarize, Summary};
-use crate::features::{backup, history};
+use crate::features::{backup, history, inbox_positions};
 use crate::testing::duplicate;
 use crate::{
     Bookmark, Budget, Command, Count, FeedConfig, Grant, History, Key, LimitRules, Operation,
@@ -280,9 +280,11 @@ impl TestStore {
         self.write(ctx, ctx.partition(stream), write).unwrap()
     }
 
+    /// Acknowledges an inbox that has been delivered up to `position`.
     fn ack(&mut self, ctx: &Context<'_>, inbox: &StreamKey, position: Position) {
         let user = UserId::new(inbox.as_str()).unwrap();
         self.write_to(ctx, inbox, |tx| {
+            inbox_positions::note_sent(tx.replica().stream(inbox), position.offset);
             read_positions::acknowledge(tx, &user, position);
         });
     }
@@ -338,8 +340,10 @@ impl TestStore {
         };
         for partition in self.served_partitions().collect::<Vec<_>>() {
             let sync = |tx: &mut Transaction<'_>| {
-                let ticket = archive_sync::begin(tx.view()).unwrap();
-                archive_sync::finish(tx, ticket, &fence);
+                if let Some(ticket) = archive_sync::begin(tx.view()) {
+                    archive_sync::finish(tx, ticket, &fence);
+                }
+                assert!(tx.replica().sync_state().is_archived());
             };
             self.write(ctx, partition, sync).unwrap();
         }
@@ -636,4 +640,25 @@ fn a_node_without_a_quorum_rejects_readers_and_messages() {
         let messages = vec![Message::new(&user, "m", "1", 0, false)];
         assert_eq!(store.append(&ctx, &inbox, messages), [expected]);
     }
+}
+
+#[test]
+fn an_acknowledgment_covers_only_what_has_been_delivered() {
+    let world = World::new(&["n1"]);
+    let (ctx, mut store) = (world.context(), world.store());
+    let bob = UserId::new("bob").unwrap();
+    let inbox = StreamKey::from(&bob);
+    let messages = ["1", "2", "3"].map(|id| Message::new(&bob, id, "1", 0, false));
+    assert_eq!(
+        store.append(&ctx, &inbox, messages.into()),
+        [Outcome::Done; 3]
+    );
+    store.write_to(&ctx, &inbox, |tx| {
+        let stream = tx.replica().stream(&inbox);
+        let first = stream.unwrap().after(0).next().unwrap().offset;
+        inbox_positions::note_sent(stream, first);
+        let last = tx.view().position(tx.committed());
+        read_positions::acknowledge(tx, &bob, last);
+        assert_eq!(tx.replica().stream(&inbox).unwrap().unread().messages, 2);
+    });
 }

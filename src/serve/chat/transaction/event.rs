@@ -34,6 +34,9 @@ pub enum Event {
     Passivated(RoomName, Vec<UserId>, Offset, Sequence),
     /// Ask the owners of these rooms to passivate them, because a member has too many.
     Shed(Vec<RoomName>),
+    /// Find out which of a room's messages its readers have, and pass the result to
+    /// [`Store::mark_delivered`](crate::Store::mark_delivered).
+    Congested(StreamKey),
     /// Report a command that could not be decoded.
     InvalidCall(Call),
 }

@@ -53,16 +53,9 @@ impl Config {
             ("replicas", self.replicas.into(), 1, replicas_max),
             ("max-feed-quota", self.webhook.feed_quota.into(), 1, 100),
             ("max-user-inbox-quota", quotas.inbox_percent.into(), 1, 100),
-            // An entire inbox or room must fit in one message to another node.
             ("max-inbox-bytes", inbox.bytes_max, 1, bytes_max),
             ("max-room-bytes", room.bytes_max, 0, bytes_max),
             ("max-dedupe-ids", inbox.dedupe_ids_max, 1, ids_max),
-            (
-                "max-conversation-bytes",
-                room.conversation_bytes_max,
-                0,
-                bytes_max,
-            ),
             ("max-room-dedupe-ids", room.dedupe_ids_max, 1, ids_max),
             // Escaping can grow a body sixfold, and it must still fit in a backup block.
             (
@@ -128,14 +121,17 @@ impl Config {
             bounded_duration(key, time, min..=DAY, expected)?;
         }
         for (key, time) in [
-            ("inbox-age", inbox.age_max),
             ("room-age", self.room.age_max),
             ("dedupe-window", inbox.dedupe_window),
         ] {
             bounded_duration(key, time, ONE_MS..=30 * DAY, "1ms to 30d")?;
         }
-        let age = self.room.conversation_age;
-        bounded_duration("conversation-age", age, ONE_MS.., "at least 1ms")?;
+        for (key, age) in [
+            ("inbox-age", inbox.age_max),
+            ("conversation-age", self.room.conversation_age),
+        ] {
+            bounded_duration(key, age.unwrap_or(ONE_MS), ONE_MS.., "at least 1ms")?;
+        }
         let absence_range = Duration::from_secs(1)..=365 * DAY;
         let absence = self.max_absence.unwrap_or(Self::MAX_ABSENCE);
         bounded_duration("max-absence", absence, absence_range, "1s to 365d")?;

@@ -468,8 +468,8 @@ pub struct AccessConfig {
 
 /// Limits on stored (`qos` 1) messages to users, and on the memory for all stored data.
 ///
-/// By default, a full inbox rejects new messages, and unacknowledged messages are dropped only when
-/// they expire. Use the same values on every node, because any node can become a user's owner.
+/// By default, a full inbox rejects new messages, and never drops an unacknowledged one. Use the
+/// same values on every node, because any node can become a user's owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Args)]
 pub struct InboxConfig {
     /// Maximum number of unacknowledged messages per inbox. Default: 1000
@@ -488,10 +488,12 @@ pub struct InboxConfig {
           default_value_t = 1024 * 1024)]
     pub bytes_max: usize,
 
-    /// How long an inbox retains a message (at most 30d). Default: 24h
-    #[arg(id = "inbox_age", value_name = "TIME", value_parser = parse_duration,
-          default_value = "24h")]
-    pub age_max: Duration,
+    /// Age at which an inbox drops a message, even an unacknowledged one. Default: none
+    ///
+    /// Without it, a message waits until it is acknowledged. After that, clients that resume can
+    /// receive it until it is 24 hours old.
+    #[arg(id = "inbox_age", value_name = "TIME", value_parser = parse_duration)]
+    pub age_max: Option<Duration>,
 
     /// How long IDs are remembered for deduplication (at most 30d). Default: 10m
     ///
@@ -515,8 +517,8 @@ pub struct InboxConfig {
     /// Set this to half of the memory available to the node, and to at least `--max-inbox-bytes`.
     /// Under a memory limit, as in a container, `ringpost serve` defaults to half of the limit.
     ///
-    /// When the budget runs low, the node evicts the oldest history, meaning acknowledged messages
-    /// and room messages. Once no history is left, new messages fail with `inbox_full`.
+    /// When the budget runs low, the node evicts acknowledged messages, those of plain rooms, and
+    /// those that the archive has. Once none are left, new messages fail with `inbox_full`.
     #[arg(id = "max_node_inbox_bytes", value_name = "BYTES", value_parser = number::<usize>,
           default_value_t = 1024 * 1024 * 1024)]
     pub node_bytes_max: usize,
@@ -621,28 +623,35 @@ pub struct RoomConfig {
     #[arg(skip = 4_000_000_usize)]
     pub member_listeners_max: usize,
 
-    /// Maximum number of messages retained per conversation. Default: 10000
+    /// Maximum number of messages that a conversation keeps in memory.
+    /// Default: no limit, or 10000 with `--archive`
     ///
-    /// Messages are dropped as for `--max-room-messages`, but still count as unread. The latest
-    /// message is always retained.
-    #[arg(id = "max_conversation_messages", value_name = "N", value_parser = number::<usize>,
-          default_value_t = 10_000)]
-    pub conversation_messages_max: usize,
+    /// Messages are dropped as for `--max-room-messages`, but still count as unread. Without
+    /// `--archive`, they are gone. The latest message is always retained.
+    #[arg(id = "max_conversation_messages", value_name = "N", value_parser = number::<usize>)]
+    pub conversation_messages_max: Option<usize>,
 
-    /// Maximum total size of the messages retained per conversation. Default: 8388608
-    #[arg(id = "max_conversation_bytes", value_name = "BYTES", value_parser = number::<usize>,
-          default_value_t = 8 * 1024 * 1024)]
-    pub conversation_bytes_max: usize,
-
-    /// How long a conversation retains a message in memory. Default: 30d
+    /// Maximum total size of the messages that a conversation keeps in memory.
+    /// Default: no limit, or 8388608 with `--archive`
     ///
-    /// Any duration is allowed, such as 3650d. The latest message is always retained.
-    #[arg(id = "conversation_age", value_name = "TIME", value_parser = parse_duration,
-          default_value = "30d")]
-    pub conversation_age: Duration,
+    /// Messages are dropped as for `--max-conversation-messages`.
+    #[arg(id = "max_conversation_bytes", value_name = "BYTES", value_parser = number::<usize>)]
+    pub conversation_bytes_max: Option<usize>,
+
+    /// How long a conversation keeps a message in memory. Default: forever, or 30d with `--archive`
+    ///
+    /// Messages are dropped as for `--max-conversation-messages`.
+    #[arg(id = "conversation_age", value_name = "TIME", value_parser = parse_duration)]
+    pub conversation_age: Option<Duration>,
 }
 
 impl RoomConfig {
+    /// The default for [`Self::conversation_messages_max`] with an archive.
+    pub const ARCHIVED_MESSAGES: usize = 10_000;
+    /// The default for [`Self::conversation_bytes_max`] with an archive.
+    pub const ARCHIVED_BYTES: usize = 8 * 1024 * 1024;
+    /// The default for [`Self::conversation_age`] with an archive.
+    pub const ARCHIVED_AGE: Duration = Duration::from_hours(30 * 24);
     /// The maximum number of users in a room that announces joins and leaves. Each announcement
     /// fans out to every user, so the cost grows quadratically. The value has not been tuned.
     pub const ANNOUNCED_USERS_MAX: u64 = 1000;

@@ -112,8 +112,8 @@ counters! {
     /// Total number of acknowledged messages and room messages evicted early because of memory
     /// pressure.
     history_evicted,
-    /// Total number of messages that conversations have lost to an age limit, a size limit or
-    /// eviction. Always 0 with an archive.
+    /// Total number of messages that conversations have lost to an age or size limit. Always 0 with
+    /// an archive.
     conversation_messages_dropped,
     /// Total number of unacknowledged messages dropped from full inboxes under a `drop-oldest`
     /// rule.

@@ -32,10 +32,12 @@ readings! {
         /// Memory budget in bytes for `ringpost_inbox_bytes`.
         gauge inbox_limit_bytes: usize,
         /// Portion of `ringpost_inbox_bytes` that is pinned and cannot be evicted, such as unread
-        /// messages and deduplication IDs.
+        /// messages, conversations without an archive, and deduplication IDs.
         gauge pinned_bytes: usize,
         /// Portion of `ringpost_pinned_bytes` used by pending events in the event feed.
         gauge feed_bytes: usize,
+        /// Number of users whose pinned data fills over 70% of their memory quota on this node.
+        gauge users_near_quota: usize,
         /// Age in seconds of the oldest event on this node that is waiting for the webhook.
         gauge feed_lag_seconds: Duration,
         /// Age in seconds of the oldest event on this node that is waiting to be archived.

@@ -2,11 +2,14 @@
 
 use std::fmt::Debug;
 use std::sync::Arc;
+use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use ringpost_base::config::millis;
-use ringpost_chat::{FeedConfig, FeedFilter, PartitionConfig, StreamLimits, WhenFull, percent_of};
-use ringpost_common::config::Config;
+use ringpost_chat::{
+    FOREVER, FeedConfig, FeedFilter, PartitionConfig, StreamLimits, WhenFull, percent_of,
+};
+use ringpost_common::config::{Config, RoomConfig};
 use ringpost_messaging::auth::access::Access;
 use ringpost_messaging::auth::login::TicketKey;
 use ringpost_messaging::delivery::FAN_OUT_WORK;
@@ -57,6 +60,18 @@ impl RouterConfig {
             ids_max: room.dedupe_ids_max,
             when_full: WhenFull::Reject,
         };
+        // A conversation may drop messages that nobody asked it to only if the archive has them.
+        let unset = if config.archive.enabled {
+            StreamLimits {
+                read_max: RoomConfig::ARCHIVED_MESSAGES,
+                read_bytes_max: RoomConfig::ARCHIVED_BYTES,
+                age_max_ms: millis(RoomConfig::ARCHIVED_AGE),
+                ..rooms
+            }
+        } else {
+            rooms.keeping_all()
+        };
+        let age_ms = |age: Option<Duration>| age.map(|age| millis(age.min(MESSAGE_AGE_MAX)));
         let streams = PartitionConfig {
             replication: ringpost_replication::Config {
                 min_replicas: config.min_replicas,
@@ -67,15 +82,15 @@ impl RouterConfig {
                 unread_bytes_max: inbox.bytes_max,
                 read_max: inbox.messages_max,
                 read_bytes_max: inbox.bytes_max,
-                age_max_ms: millis(inbox.age_max),
+                age_max_ms: age_ms(inbox.age_max).unwrap_or(FOREVER),
                 ids_max: inbox.dedupe_ids_max,
                 when_full: WhenFull::Reject,
             },
             rooms,
             conversations: StreamLimits {
-                read_max: room.conversation_messages_max,
-                read_bytes_max: room.conversation_bytes_max,
-                age_max_ms: millis(room.conversation_age.min(MESSAGE_AGE_MAX)),
+                read_max: room.conversation_messages_max.unwrap_or(unset.read_max),
+                read_bytes_max: room.conversation_bytes_max.unwrap_or(unset.read_bytes_max),
+                age_max_ms: age_ms(room.conversation_age).unwrap_or(unset.age_max_ms),
                 ..rooms
             },
             room_members_max: room.members_max,

@@ -1829,8 +1829,12 @@ impl Router {
         self.slots.expire(now, || topology.reaches_all_owners());
         self.observer.tick();
         self.tick_replicas(&topology, millis(now));
-        let pressure = self.memory.budget.pressure();
-        if self.archive.is_some() && pressure > 0 && ticks.is_multiple_of(PRESSURE_TICKS) {
+        if ticks.is_multiple_of(PRESSURE_TICKS)
+            && let Some(pressure) = self
+                .memory
+                .budget
+                .pressure_to_report(self.archive.is_some())
+        {
             self.cluster
                 .notify_all_peers(&Request::call(MemoryPressure(pressure)));
         }

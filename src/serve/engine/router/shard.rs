@@ -1182,6 +1182,7 @@ impl Shard {
                 self.defer(Job::Workflow(unindex));
             }
             Event::Shed(rooms) => self.defer(Job::Workflow(calls::request_passivation(rooms))),
+            Event::Congested(room) => self.subscribers.inherit(room),
             Event::InvalidCall(call) => self.outputs.push(Output::InvalidCall(call)),
         }
     }

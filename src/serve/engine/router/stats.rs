@@ -95,6 +95,11 @@ impl Stats<'_> {
         self.budget.waits()
     }
 
+    /// Returns the number of users who have nearly filled their quota on this node.
+    pub fn users_near_quota(&self) -> usize {
+        self.budget.users_near_quota()
+    }
+
     /// Returns the memory used by the event feed across this node's replicas, in bytes.
     pub fn feed_bytes(&self) -> usize {
         self.budget.feed_usage().bytes

@@ -222,11 +222,6 @@ impl<S: SessionHandle> Inboxes<S> {
         if reader.departure == Departure::Planned {
             self.effects.push(Effect::Redirect(Arc::clone(&session)));
         }
-        if reader.resume == Some(Resume::Now) {
-            // The inbox is unavailable. Other nodes may store messages in the meantime, which a
-            // later `Resume::Now` would skip.
-            reader.resume = Some(Resume::Unread);
-        }
         // The first registration produces the `welcome`. Later ones report a gap or a new position.
         let mut welcome = None;
         match accepted.start {

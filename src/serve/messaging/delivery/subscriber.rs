@@ -22,6 +22,7 @@ use std::time::Duration;
 
 use ringpost_base::id::NodeId;
 use ringpost_chat::features::history::next_messages;
+use ringpost_chat::features::inbox_positions;
 use ringpost_chat::features::room_data;
 use ringpost_chat::{
     Conversation, MemberChange, MemberChangeKind, OFFSET_END, Offset, Position, Resume, Resumed,
@@ -394,6 +395,7 @@ impl Subscriber {
         if !progress.is_outdated
             && let Some(last) = last
         {
+            inbox_positions::note_sent(served.stream, last);
             delivery.position = served.position(last);
             delivery.messages = messages;
             delivery.members = members.map(|members| {

@@ -31,7 +31,7 @@ use std::time::Duration;
 
 use ringpost_base::id::NodeId;
 use ringpost_base::util::map::{Map, Set};
-use ringpost_chat::features::history;
+use ringpost_chat::features::{history, inbox_positions};
 use ringpost_chat::{Conversation, Position, Store};
 use ringpost_chat::{Offset, Residency};
 use ringpost_common::config::AtSessionLimit;
@@ -65,6 +65,8 @@ pub struct Subscribers<C> {
     /// Rooms that are waiting for nodes to re-register, and until when. During this grace period,
     /// undelivered messages must not be treated as history.
     grace_periods: Map<StreamKey, Duration>,
+    /// Rooms to deliver once every node has registered with their new owner.
+    inherited: Set<StreamKey>,
     /// Callers waiting for a user's sessions to apply a membership change.
     announcements: Gathers<C>,
     effects: Effects<Effect<C>>,
@@ -122,6 +124,7 @@ impl<C> Subscribers<C> {
             changed_users: Set::default(),
             to_deliver: Set::default(),
             grace_periods: Map::default(),
+            inherited: Set::default(),
             announcements: Gathers::default(),
             effects: Effects::default(),
         }
@@ -190,6 +193,13 @@ impl<C> Subscribers<C> {
     /// Retries failed deliveries, and expires grace periods and announcements.
     pub fn tick<W>(&mut self, ctx: &Context<'_>, streams: &mut Store<W>) {
         self.grace_periods.retain(|_, until| ctx.now < *until);
+        self.inherited.retain(|room| {
+            let is_ready = ctx.may_serve(room) && streams.served(ctx, room).is_ok();
+            if is_ready {
+                self.to_deliver.insert(room.clone());
+            }
+            !is_ready && ctx.is_mine(room)
+        });
         for key in std::mem::take(&mut self.to_deliver) {
             self.deliver(ctx, streams, &key);
         }
@@ -202,7 +212,7 @@ impl<C> Subscribers<C> {
 
     /// Returns `true` if the next tick has nothing to do.
     pub fn is_idle(&self) -> bool {
-        self.to_deliver.is_empty() && self.announcements.is_empty()
+        self.to_deliver.is_empty() && self.inherited.is_empty() && self.announcements.is_empty()
     }
 
     // ---- Registration ---------------------------------------------------------------------------
@@ -261,9 +271,14 @@ impl<C> Subscribers<C> {
         let mut progress = None;
         let mut response = Response::from(Outcome::Done);
         if let Some(resume) = reader.resume {
+            let subscribe = if key.is_room() {
+                history::subscribe
+            } else {
+                inbox_positions::subscribe
+            };
             let resumed = streams
                 .view_of(ctx, key)
-                .and_then(|view| history::subscribe(ctx, view, key, resume, !reader.new));
+                .and_then(|view| subscribe(ctx, view, key, resume, !reader.new));
             if resumed == Err(Outcome::Busy) {
                 streams.replicate(ctx, |partitions| {
                     partitions.change(ctx, ctx.partition(key), Partition::refresh);
@@ -390,6 +405,11 @@ impl<C> Subscribers<C> {
             self.mark_outdated(&key, |_| true);
             self.deliver(ctx, streams, &key);
         }
+    }
+
+    /// Finds out how much of a room that this node has taken over its readers already have.
+    pub fn inherit(&mut self, room: StreamKey) {
+        self.inherited.insert(room);
     }
 
     /// Starts a grace period for a room that has lost a subscriber. Undelivered messages are

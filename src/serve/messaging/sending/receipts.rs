@@ -98,12 +98,18 @@ fn stored_error_text(outcome: Outcome, code: ErrorCode) -> &'static str {
             "your share of the recipient's inbox is full; try again after the recipient has \
              acknowledged some of your messages"
         }
-        Outcome::NodeFull => "the recipient's node has no memory left for more messages",
+        Outcome::NodeFull => {
+            "a node has no memory left for more messages; an operator can set --archive, set \
+             --conversation-age or --inbox-age, raise --max-node-inbox-bytes, or add nodes"
+        }
+        Outcome::InboxFull => {
+            "the recipient's inbox is full until they acknowledge messages; an operator can raise \
+             --max-inbox-messages and --max-inbox-bytes, or set --inbox-age"
+        }
         Outcome::OverNodeQuota => {
-            "your share of the memory on the recipient's node is full; it holds your unread \
-             messages, reactions, settings and tombstones, and each conversation's last message \
-             if you sent it. Space is freed when they are acknowledged, get a reply or expire, or \
-             when you delete long last messages"
+            "your share of the memory on the recipient's node is full; delete messages, or wait \
+             until they are acknowledged. An operator can set --archive, set --conversation-age \
+             or --inbox-age, or raise --max-node-inbox-bytes"
         }
         Outcome::TooLarge => {
             "this change, or an earlier append, would exceed the maximum message size"

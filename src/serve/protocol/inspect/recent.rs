@@ -18,7 +18,7 @@ const ENTRIES_MAX: usize = 10_000;
 /// Maximum number of entries per account, beyond which that account's oldest is dropped. This
 /// prevents one client from evicting everyone else's entries.
 const ACCOUNT_ENTRIES_MAX: usize = 16;
-/// How long an entry is retained. Matches the default of `--inbox-age`.
+/// How long an entry is retained.
 const AGE_MAX: Duration = Duration::from_hours(24);
 /// Maximum number of entries in a response. [`keep_latest`] applies this separately to closes,
 /// `offline` rejections and other rejections.

@@ -75,8 +75,8 @@ impl Rpc for Evict {
     }
 }
 
-/// Reports the sender's [memory pressure](ringpost_chat::Budget::pressure). Only owners can
-/// passivate the rooms that fill the sender's replicas.
+/// Reports the sender's [memory pressure](ringpost_chat::Budget::pressure_to_report). Only owners
+/// can passivate the rooms that fill the sender's replicas, or reject their messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemoryPressure(pub u8);
 

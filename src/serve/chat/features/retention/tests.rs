@@ -9,7 +9,6 @@ const POLICY: RetentionPolicy = RetentionPolicy {
     ids_ms: 4000,
     low_watermarks_ms: 8000,
     tombstones_ms: 40_000,
-    expires_conversations: true,
     longest_ms: 8000,
     shortest_ms: 4000,
     node_bytes_max: usize::MAX,

@@ -107,8 +107,15 @@ fn removes_surplus_read_messages_and_expired_messages() {
         (stream.has_surplus(&LIMITS), stream.low_watermark),
         (false, 2)
     );
-    assert_eq!(stream.expired(1002, &LIMITS), None);
-    assert_eq!(stream.expired(1005, &LIMITS), Some(5));
+    let inbox = StreamKey::Inbox(UserId::new("bob").unwrap());
+    assert_eq!(stream.expired(&inbox, 1002, &LIMITS), None);
+    assert_eq!(stream.expired(&inbox, 1005, &LIMITS), Some(5));
+    // Without a maximum age, only the acknowledged messages expire, and only after a day.
+    let unlimited = LIMITS.keeping_all();
+    let last_read = stream.through(stream.read).next_back().map(|it| it.offset);
+    assert!(last_read.is_some() && stream.unread().messages > 0);
+    assert_eq!(stream.expired(&inbox, 86_000_000, &unlimited), None);
+    assert_eq!(stream.expired(&inbox, 1 << 50, &unlimited), last_read);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Tests how the pinned last message of each conversation counts toward the memory budget.
+//! Tests how the pinned last message of each archived conversation counts toward the memory budget.
 
 use super::*;
 use crate::ChangeKind::{Append, Cancel, Delete, Edit};
@@ -49,6 +49,8 @@ impl Node {
             evictor: Evictor::default(),
             sent: 0,
         };
+        node.store.tick(&node.world.context());
+        node.store.sync_all(&node.world.context());
         (0..conversations).for_each(|number| node.add_member(number));
         node
     }

@@ -361,6 +361,7 @@ fn member_changes_are_readable_until_they_expire() {
 #[test]
 fn eviction_takes_conversation_history_last_and_keeps_the_last_message() {
     let mut node = Node::new();
+    node.store.sync_all(&node.world.context());
     node.update(&["ann"], &[]).unwrap();
     node.send(&stream(), "bob", 3);
     node.wait(1);
@@ -463,6 +464,7 @@ fn a_membership_and_its_index_entry_take_at_most_250_bytes() {
 #[test]
 fn plain_history_is_still_evicted_first_after_a_conversation_eviction() {
     let mut node = Node::new();
+    node.store.sync_all(&node.world.context());
     node.update(&["ann"], &[]).unwrap();
     for _ in 0..9 {
         node.send(&stream(), "bob", 1);

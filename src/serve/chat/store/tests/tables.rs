@@ -502,7 +502,7 @@ fn erasing_a_room_deletes_its_rows() {
 }
 
 #[test]
-fn a_rooms_rows_expire_after_its_last_member_has_left() {
+fn a_rooms_rows_outlast_its_last_member() {
     let mut node = Node::new();
     node.add_members(&["ann"]);
     node.set_topic("a").unwrap();
@@ -518,10 +518,7 @@ fn a_rooms_rows_expire_after_its_last_member_has_left() {
         room_index::clear_pending(tx, &pending);
     });
     node.wait(300);
-    assert_eq!(
-        (node.topic(), node.world.budget.usage()),
-        (None, Usage::NONE)
-    );
+    assert_eq!(node.topic().as_deref(), Some("a"));
 }
 
 #[test]

@@ -219,22 +219,24 @@ fn dedupe_window_must_outlast_client_retries() {
 }
 
 #[test]
-fn messages_are_stored_for_at_most_thirty_days() {
+fn retention_is_unlimited_but_replay_and_deduplication_last_at_most_thirty_days() {
     let month = Duration::from_hours(30 * 24);
     for (key, field) in [
         (
-            "inbox-age",
-            (|i| &mut i.age_max) as fn(&mut InboxConfig) -> &mut Duration,
+            "room-age",
+            (|config| &mut config.room.age_max) as fn(&mut Config) -> &mut Duration,
         ),
-        ("dedupe-window", |i| &mut i.dedupe_window),
+        ("dedupe-window", |config| &mut config.inbox.dedupe_window),
     ] {
         for invalid in [Duration::ZERO, month + Duration::from_millis(1)] {
-            assert_rejected(key, "1ms to 30d", |config| {
-                *field(&mut config.inbox) = invalid;
-            });
+            assert_rejected(key, "1ms to 30d", |config| *field(config) = invalid);
         }
-        assert_accepted(|config| *field(&mut config.inbox) = month);
+        assert_accepted(|config| *field(config) = month);
     }
+    assert_accepted(|config| config.inbox.age_max = Some(120 * month));
+    assert_rejected("inbox-age", "at least 1ms", |config| {
+        config.inbox.age_max = Some(Duration::ZERO);
+    });
     assert_rejected("request-timeout", "24h", |config| {
         config.limits.request_timeout = month;
     });

@@ -202,6 +202,22 @@ rules! {
             "Events will be dropped if they wait too long or the queue overflows.";
     }
     "ringpost-node" {
+        RingpostStorageFilling: warning after 0 min of Compound(
+            "ringpost_pinned_bytes > 0.7 * ringpost_inbox_limit_bytes",
+            storage_filling
+        ),
+            "Over 70% of the memory for messages on {node} cannot be evicted",
+            "At 90%, the node rejects new messages. Set --archive or a retention, or add memory.";
+        RingpostStorageFull: critical after 0 min of Compound(
+            "ringpost_pinned_bytes > 0.88 * ringpost_inbox_limit_bytes",
+            storage_full
+        ),
+            "{node} has no memory left for messages",
+            "It keeps what it has, and rejects new messages. Set --archive or a retention, or add \
+             memory.";
+        RingpostQuotaFilling: warning after 0 min of Above("ringpost_users_near_quota", 0.0),
+            "Users have filled over 70% of their memory quota on {node}",
+            "At 100%, their messages are rejected. Set --archive or a retention, or add memory.";
         RingpostOverConnectionLimit: critical after 5 min
             of Increased("ringpost_connections_over_limit_total", 2),
             "{node} has reached --max-connections and is rejecting clients",
@@ -288,7 +304,7 @@ rules! {
         RingpostHistoryDropped: warning after 0 min
             of Increased("ringpost_conversation_messages_dropped_total", 10),
             "Conversations on {node} are losing their oldest messages",
-            "They have reached an age or size limit, or memory is low, and there is no archive.";
+            "They have reached an age or size limit that you have set, and there is no archive.";
         RingpostFeedGap: warning after 0 min of Increased("ringpost_feed_dropped_total", 10),
             "{node} has dropped events from the event feed",
             "The webhook or the archive will never receive these events.";
@@ -315,6 +331,19 @@ fn not_ready(query: &mut Query) -> Option<Finding> {
 
 fn no_quorum(query: &mut Query) -> Option<Finding> {
     (query.value("ringpost_has_quorum") == 0.0).then(Finding::default)
+}
+
+fn pinned_above(query: &Query, share: f64) -> Option<Finding> {
+    let limit = query.value("ringpost_inbox_limit_bytes");
+    above(query.value("ringpost_pinned_bytes"), share * limit)
+}
+
+fn storage_filling(query: &mut Query) -> Option<Finding> {
+    pinned_above(query, 0.7)
+}
+
+fn storage_full(query: &mut Query) -> Option<Finding> {
+    pinned_above(query, 0.88)
 }
 
 fn link_down(query: &mut Query) -> Option<Finding> {

@@ -241,7 +241,7 @@ fn invalid_settings_exit_with_code_2_and_a_one_line_error() {
             "--dedupe-window 10s",
             "--dedupe-window = 10s|two request timeouts, 30s",
         ),
-        ("--inbox-age 721h", "--inbox-age|1ms to 30d"),
+        ("--room-age 721h", "--room-age|1ms to 30d"),
         ("--max-header-bytes 4096", "--max-header-bytes = 4096|8192"),
         (
             "--max-message-bytes 0",

@@ -93,7 +93,7 @@ impl Node {
 }
 
 #[test]
-fn a_conversation_without_members_lasts_until_max_absence_after_its_last_use() {
+fn a_conversation_without_members_keeps_its_history() {
     let mut node = Node::with_long_absence();
     node.change(&["ann"], &[]);
     node.send(&stream(), "bob", 3);
@@ -104,28 +104,56 @@ fn a_conversation_without_members_lasts_until_max_absence_after_its_last_use() {
     let read = ReadRoomData { room: room() };
     assert!(node.store.ask(&node.world.context(), read).is_ok());
 
-    node.send(&stream(), "bob", 1);
-    node.wait(500);
-    assert_eq!(node.stored(), 4);
-    node.wait(500);
-    assert_eq!((node.is_conversation(), node.stored()), (false, 0));
+    node.wait(2000);
+    assert_eq!((node.is_conversation(), node.stored()), (true, 3));
 }
 
 #[test]
-fn a_conversation_without_members_never_expires_with_an_archive() {
-    let mut node = Node::with_archive();
+fn a_conversation_can_be_evicted_only_while_its_partition_is_archived() {
+    let mut node = Node::with_long_absence();
     node.change(&["ann"], &[]);
-    let removal = UpdateMembers {
-        remove: vec![user("ann")],
-        ..empty_update(room())
+    node.send(&stream(), "bob", 3);
+    let evict = |node: &mut Node| {
+        node.evict(&Eviction {
+            partition: node.partition(),
+            through: node.replica().history().position(node.replica().end()),
+            user: None,
+            for_conversations: true,
+        });
+        node.stored()
     };
-    node.store.write_to(&node.world.context(), &stream(), |tx| {
-        removal.execute(tx).unwrap();
-    });
-    node.index();
-    node.archive();
-    node.wait(2000);
-    assert!(node.is_conversation());
+    let (bob, _) = Message::new(&user("bob"), "1", "1", 0, false).charge();
+    let history = |node: &Node| {
+        let budget = &node.world.budget;
+        [budget.usage(), budget.usage_of(bob)].map(|usage| usage.history > 0)
+    };
+    assert_eq!((history(&node), evict(&mut node)), ([false; 2], 3));
+
+    node.store.sync_all(&node.world.context());
+    assert_eq!(history(&node), [true; 2]);
+    node.store
+        .write_to(&node.world.context(), &stream(), archive_sync::displace);
+    assert_eq!((history(&node), evict(&mut node)), ([false; 2], 3));
+
+    node.store.sync_all(&node.world.context());
+    assert_eq!(evict(&mut node), 1);
+    let budget = Arc::clone(&node.world.budget);
+    drop(node);
+    assert_eq!(budget.usage().total() + budget.usage_of(bob).total(), 0);
+}
+
+#[test]
+fn limits_wait_until_a_new_archive_has_the_conversation() {
+    let mut node = Node::with_long_absence();
+    node.world.config.conversations.read_max = 100;
+    node.change(&["ann"], &[]);
+    node.send(&stream(), "bob", 30);
+    node.world.config.feed.filter = FeedFilter::new(&[], true);
+    node.world.config.conversations.read_max = 10;
+    node.world.config.conversations.age_max_ms = 1000;
+    node.store.take_over(&node.world.context(), &stream());
+    node.wait(WINDOW);
+    assert_eq!(node.stored(), 30);
 }
 
 #[test]

@@ -129,7 +129,7 @@ const scenarios = {
     await send({ user: "alice" }, "waiting");
     print("first tab", await tab(["second"]));
     print("second tab", await tab([]));
-    await send({ user: "alice" }, "sent to both servers");
+    await send({ user: "alice" }, "still waiting");
     print("from another server", await tab([], { epoch: "vLLsnNkQ", offset: 7 }));
     print("next tab", await tab([]));
   },

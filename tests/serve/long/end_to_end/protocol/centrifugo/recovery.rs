@@ -64,7 +64,7 @@ large recovery [true,41]
 fn a_personal_channel_message_is_not_redelivered_to_the_next_tab() {
     let expected = r#"first tab ["waiting","second","end"]
 second tab ["end"]
-from another server [true,false,["end"]]
+from another server [true,false,["still waiting","end"]]
 next tab ["end"]
 "#;
     run_scenario(Cluster::reserve(3), "inbox", &[], expected);

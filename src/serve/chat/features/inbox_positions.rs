@@ -1,0 +1,69 @@
+//! Checks the inbox positions that clients present.
+//!
+//! A client that resumes after a position skips the messages before it, and its next acknowledgment
+//! covers them. But the position may be another user's, as on a shared browser, because the
+//! partitions of a cluster can have equal epochs and offsets. So a position that is past an unread
+//! message counts only if a session of this user can have received it:
+//!
+//! - The owner remembers how far it has sent each inbox, and honors positions up to there.
+//! - It does not know what earlier owners have sent, so it honors a position from an earlier epoch
+//!   if that is exactly the position of one of the inbox's messages or changes.
+
+use ringpost_common::error::Outcome;
+use ringpost_common::id::StreamKey;
+use ringpost_replication::{Offset, Position};
+
+use crate::context::Context;
+use crate::features::history;
+use crate::model::{Resume, Resumed, Stream};
+use crate::transaction::View;
+
+/// Records that a stream has been sent to a reader through `offset`.
+pub fn note_sent(stream: Option<&Stream>, offset: Offset) {
+    if let Some(stream) = stream {
+        stream.sent.update(|sent| sent.max(offset));
+    }
+}
+
+/// Returns the offset through which a client that presents `at` has received the inbox. It is lower
+/// than the position's only if the client cannot have received an unread message before that.
+pub(super) fn received_through(view: View<'_>, inbox: &Stream, at: Position) -> Offset {
+    let known = inbox.read.max(inbox.sent.get());
+    let next = |after| inbox.events_after(after).next().map(|(offset, _)| offset);
+    let skips_nothing = next(known).is_none_or(|unsent| unsent > at.offset);
+    if skips_nothing || at.epoch != view.epoch() && next(at.offset - 1) == Some(at.offset) {
+        at.offset
+    } else {
+        known
+    }
+}
+
+/// Like [`history::subscribe`], for an inbox. A position that would skip a message that the user
+/// has never been sent is treated as unknown.
+///
+/// # Errors
+///
+/// Those of [`history::subscribe`].
+pub fn subscribe(
+    ctx: &Context<'_>,
+    view: View<'_>,
+    key: &StreamKey,
+    from: Resume,
+    is_reader: bool,
+) -> Result<Resumed, Outcome> {
+    let mut resumed = history::subscribe(ctx, view, key, from, is_reader)?;
+    let Some(inbox) = view.replica.stream(key) else {
+        return Ok(resumed);
+    };
+    // A reader's position comes from its node, and not from the client.
+    if let Some(at) = from.position().filter(|_| !is_reader) {
+        if received_through(view, inbox, view.resolve(key, at)) < at.offset {
+            resumed = history::resume(view.replica, key, Resume::Unknown, view.committed, false);
+        } else if inbox.read_by(at.offset).next().is_some() {
+            // The client keeps the position in its welcome, which the next owner must honor too.
+            resumed.cursor = resumed.cursor.min(at.offset);
+        }
+    }
+    note_sent(Some(inbox), resumed.cursor);
+    Ok(resumed)
+}

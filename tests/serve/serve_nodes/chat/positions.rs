@@ -1,0 +1,67 @@
+//! An inbox message is acknowledged only after it was delivered, whatever position a client
+//! presents.
+
+use ringpost_testkit::stored::Position;
+use ringpost_testkit::{Client, Cluster, Node, TIMEOUT, scaled, wait_until};
+use serde_json::{Value, json};
+
+fn post(node: &Node, id: &str) {
+    let message = json!({"from": "shop", "to": {"user": "bob"}, "id": id, "body": 1});
+    let receipt = node.call_admin("POST", "/v1/send", &message.to_string());
+    assert_eq!(receipt["status"], "accepted", "{receipt}");
+}
+
+/// Returns the position of bob's last message, without delivering anything to him.
+fn last_position(node: &Node) -> Position {
+    let page = node.call_admin("GET", "/v1/users/bob/messages?limit=1", "");
+    Position::of(&page["messages"][0])
+}
+
+fn resume(node: &Node, at: &Position) -> (Client, Value) {
+    Client::welcomed(&(node.url("bob") + &at.query()))
+}
+
+#[test]
+fn a_position_that_the_user_never_received_skips_nothing() {
+    let cluster = Cluster::of(1, &[]);
+    let node = &cluster.nodes[0];
+    post(node, "1");
+    post(node, "2");
+
+    let (mut bob, welcome) = resume(node, &last_position(node));
+    assert_eq!(welcome["recovered"], false);
+    let received = bob.expect_messages(&["1", "2"]);
+    bob.close();
+
+    // The same position counts once he has received it, even without an acknowledgment.
+    let (mut bob, welcome) = resume(node, &Position::of(&received[1]));
+    assert_eq!(welcome["recovered"], true);
+    post(node, "3");
+    bob.expect_messages(&["3"]);
+}
+
+#[test]
+fn a_position_stays_valid_across_restarts_without_acknowledgments() {
+    let mut cluster = Cluster::reserve(1).with_disks("always").started();
+    post(&cluster.nodes[0], "1");
+    let (mut bob, _) = Client::welcomed(&cluster.nodes[0].url("bob"));
+    let mut at = Position::of(&bob.expect_messages(&["1"])[0]);
+    bob.close();
+    for _ in 0..2 {
+        cluster.drain(&[0], scaled(TIMEOUT));
+        cluster.start_in_order(&[0]);
+        cluster.wait_settled(scaled(TIMEOUT));
+        let (mut bob, welcome) = resume(&cluster.nodes[0], &at);
+        assert_eq!(welcome["recovered"], true);
+        bob.assert_quiet_and_alive();
+        bob.close();
+        at = Position::of(&welcome);
+    }
+
+    let node = &cluster.nodes[0];
+    let (mut bob, _) = resume(node, &at);
+    bob.send_json(&at.ack());
+    wait_until(scaled(TIMEOUT), "the message is acknowledged", || {
+        node.call_admin("GET", "/v1/users/bob", "")["inbox"]["waiting"] == 0
+    });
+}
