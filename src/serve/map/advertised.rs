@@ -53,10 +53,9 @@ impl From<Storage> for Metadata {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DiskState {
     Working = 1,
-    /// Writes are failing. The node keeps its replicas in memory.
+    /// Writes to the Raft log are failing. The node keeps its replicas.
     Failed = 2,
-    /// Writes are failing under `--sync always`. The node holds no replicas and only serves
-    /// sessions.
+    /// Writes to the journal are failing. The node holds no replicas and only serves sessions.
     Rejecting = 3,
 }
 

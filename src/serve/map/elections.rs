@@ -22,7 +22,7 @@ use ringpost_cluster::ring::{Digest, PartitionId};
 struct Candidate<'a> {
     node: &'a NodeId,
     owner: Owner,
-    /// Whether its disk has failed under `--sync always`, so that it cannot commit.
+    /// Whether its disk has failed, so that it cannot commit.
     has_failed_disk: bool,
 }
 

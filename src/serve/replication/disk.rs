@@ -1,4 +1,4 @@
-//! Defers acknowledgments, commits and flush responses until the journal has been written.
+//! Defers acknowledgments, commits and flush responses until their changes are durable.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -6,20 +6,30 @@ use std::sync::Arc;
 use ringpost_cluster::ring::PartitionId;
 use ringpost_map::epoch::Process;
 
+use crate::durability::{ByDurability, Durability};
 use crate::history::Position;
 use crate::journal::Journal;
 use crate::message::MessageOf;
 use crate::state_machine::StateMachine;
 
-/// An action that must wait until all earlier changes are on disk.
+/// An action that must wait until all earlier changes are durable.
 #[derive(Debug)]
 pub(crate) enum Deferred<S: StateMachine> {
     /// An acknowledgment to the owner.
     Ack(Process, MessageOf<S>),
     /// See [`Output::AwaitDisk`](crate::Output::AwaitDisk).
-    Written(Position),
+    Written(Position, Durability),
     /// See [`Output::Flush`](crate::Output::Flush).
     Flushed(Option<Process>, MessageOf<S>),
+}
+
+/// An action that is ready once the journal's first `count` changes have reached `level`.
+#[derive(Debug)]
+struct Waiting<S: StateMachine> {
+    count: u64,
+    level: Durability,
+    partition: PartitionId,
+    action: Deferred<S>,
 }
 
 /// The deferred actions of one shard. The journal's backpressure bounds their number.
@@ -27,20 +37,21 @@ pub(crate) enum Deferred<S: StateMachine> {
 pub(crate) struct DiskQueue<S: StateMachine> {
     /// `None` if the node has no data directory.
     pub journal: Option<Arc<Journal<S>>>,
-    /// Each action with the [`Journal::count`] that must be written first.
-    waiting: VecDeque<(u64, PartitionId, Deferred<S>)>,
+    /// Oldest first. Each level has its own queue, so that a sync does not hold up the partitions
+    /// that need only a write.
+    queues: ByDurability<VecDeque<Waiting<S>>>,
 }
 
 impl<S: StateMachine> DiskQueue<S> {
     pub fn new() -> Self {
         Self {
             journal: None,
-            waiting: VecDeque::new(),
+            queues: ByDurability::default(),
         }
     }
 
     pub fn is_empty(&self) -> bool {
-        self.waiting.is_empty()
+        self.queues[Durability::Written].is_empty() && self.queues[Durability::Synced].is_empty()
     }
 
     /// Returns an acknowledgment if it may be sent now. Otherwise, defers or drops it.
@@ -51,36 +62,42 @@ impl<S: StateMachine> DiskQueue<S> {
         ack: MessageOf<S>,
         completes_backfill: bool,
     ) -> Option<MessageOf<S>> {
-        // A replica that has just become complete must survive a crash, because the owner may now
-        // drop other replicas.
-        let needs_disk = self.journal.as_ref().is_some_and(|journal| {
-            journal.count() > journal.written() && (completes_backfill || journal.delays_acks())
-        });
-        // A partition's acknowledgments must stay in order.
-        let is_earlier_ack = |(_, id, action): &(_, _, Deferred<S>)| {
-            *id == partition && matches!(action, Deferred::Ack(..))
+        let Some(journal) = &self.journal else {
+            return Some(ack);
         };
-        if !needs_disk && !self.waiting.iter().rev().any(is_earlier_ack) {
+        // A replica that has just become complete must survive a power failure, because the owner
+        // may now drop other replicas.
+        let level = if completes_backfill {
+            Durability::Synced
+        } else {
+            Durability::required(journal.sync, false)
+        };
+        // A partition's acknowledgments must stay in order.
+        let is_earlier_ack = |waiting: &Waiting<S>| {
+            waiting.partition == partition && matches!(waiting.action, Deferred::Ack(..))
+        };
+        let has_earlier_ack =
+            |queue: Durability| self.queues[queue].iter().rev().any(is_earlier_ack);
+        let queue = if level == Durability::Synced || has_earlier_ack(Durability::Synced) {
+            Durability::Synced
+        } else {
+            Durability::Written
+        };
+        if journal.is_all(level)
+            && !has_earlier_ack(Durability::Written)
+            && !has_earlier_ack(Durability::Synced)
+        {
             return Some(ack);
         }
-        if self.journal.iter().any(|journal| journal.rejects()) {
+        if journal.has_failed() {
             // A node with a failed disk acknowledges nothing. The end of a backfill is acknowledged
             // only once, though, so keep that one in place of the earlier ones.
             if !completes_backfill {
                 return None;
             }
-            self.waiting.retain(|(_, id, action)| {
-                *id != partition || matches!(action, Deferred::Written(_))
-            });
+            self.queues[queue].retain(|waiting| !is_earlier_ack(waiting));
         }
-        if needs_disk {
-            self.defer(partition, Deferred::Ack(to, ack));
-        } else {
-            // Only wait in line. Waiting for a write of its own would hold back the next
-            // acknowledgment in turn, for as long as operations keep arriving.
-            self.waiting
-                .push_back((0, partition, Deferred::Ack(to, ack)));
-        }
+        self.push(queue, partition, level, Deferred::Ack(to, ack));
         None
     }
 
@@ -94,41 +111,60 @@ impl<S: StateMachine> DiskQueue<S> {
     ) -> Option<MessageOf<S>> {
         match &self.journal {
             Some(journal) if journal.has_failed() => None,
-            Some(journal) if journal.count() > journal.written() => {
-                self.defer(partition, Deferred::Flushed(to, response));
+            Some(journal) if !journal.is_all(Durability::Synced) => {
+                self.defer(
+                    partition,
+                    Durability::Synced,
+                    Deferred::Flushed(to, response),
+                );
                 None
             }
             _ => Some(response),
         }
     }
 
-    /// Holds an action until all changes so far are on disk.
-    pub fn defer(&mut self, partition: PartitionId, action: Deferred<S>) {
+    /// Holds an action until all changes so far have reached `level`.
+    pub fn defer(&mut self, partition: PartitionId, level: Durability, action: Deferred<S>) {
+        self.push(level, partition, level, action);
+    }
+
+    /// Like [`Self::defer`], but the action also waits for those ahead of it in `queue`.
+    fn push(
+        &mut self,
+        queue: Durability,
+        partition: PartitionId,
+        level: Durability,
+        action: Deferred<S>,
+    ) {
         if let Some(journal) = &self.journal {
-            journal.request_flush();
-            self.waiting.push_back((journal.count(), partition, action));
+            journal.request(level);
+            self.queues[queue].push_back(Waiting {
+                count: journal.count(),
+                level,
+                partition,
+                action,
+            });
         }
     }
 
-    /// Takes the actions whose changes have been written, oldest first.
+    /// Takes the actions whose changes are durable. A partition's acknowledgments are in order.
     pub fn take_ready(&mut self) -> Vec<(PartitionId, Deferred<S>)> {
         let Some(journal) = &self.journal else {
             return Vec::new();
         };
-        let written = journal.written();
-        let ready = self
-            .waiting
-            .iter()
-            .take_while(|(count, ..)| *count <= written)
-            .count();
-        // A failed disk counts changes as written without storing them.
-        let is_valid = |action: &Deferred<S>| {
-            !(matches!(action, Deferred::Flushed(..)) && journal.has_failed())
-        };
-        let actions = self
-            .waiting
-            .drain(..ready)
-            .map(|(_, partition, action)| (partition, action));
-        actions.filter(|(_, action)| is_valid(action)).collect()
+        // Another thread advances both counts. Reading them once, and the synced one first, keeps
+        // an acknowledgment that needs a sync from overtaking an earlier one that does not.
+        let mut reached = ByDurability::<u64>::default();
+        for level in [Durability::Synced, Durability::Written] {
+            reached[level] = journal.reached(level);
+        }
+        let is_ready = |waiting: &mut Waiting<S>| waiting.count <= reached[waiting.level];
+        let mut ready = Vec::new();
+        for queue in [Durability::Written, Durability::Synced] {
+            while let Some(waiting) = self.queues[queue].pop_front_if(is_ready) {
+                ready.push((waiting.partition, waiting.action));
+            }
+        }
+        ready
     }
 }

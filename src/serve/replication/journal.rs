@@ -9,8 +9,10 @@ use std::sync::{Arc, Mutex};
 
 use ringpost_base::util::lock::locked;
 use ringpost_cluster::ring::PartitionId;
+use ringpost_common::config::DiskSync;
 use ringpost_map::epoch::Offset;
 
+use crate::durability::{ByDurability, Durability};
 use crate::history::ReplicaExtent;
 use crate::retained::RetainedOperation;
 use crate::state_machine::{Chunk, Millis, Operation, StateMachine};
@@ -120,9 +122,6 @@ const SENDER_BYTES: usize = 64 * 1024;
 const TRANSFERS_WAIT_BYTES: usize = 16 * MIB;
 /// The quota of all transfers between two disk writes. Without it, a steady load could starve them.
 const TRANSFER_BYTES: usize = MIB;
-/// Backlog at which a follower acknowledges only what is on disk. This slows down the callers of
-/// other owners.
-const ACKS_WAIT_BYTES: usize = 24 * MIB;
 /// Backlog at which an owner rejects new writes.
 const SENDERS_WAIT_BYTES: usize = 32 * MIB;
 /// Backlog at which a follower drops incoming operations. Beyond it, only an owner's background
@@ -144,14 +143,13 @@ pub struct Journal<S: StateMachine> {
     bytes: AtomicUsize,
     /// The bytes that transfers have requested since the last disk write.
     requested: AtomicUsize,
-    /// See [`Self::written`].
-    written: AtomicU64,
-    /// Writes are acknowledged only once they are on disk (`--sync always`).
-    pub is_strict: bool,
-    is_urgent: AtomicBool,
+    /// See [`Self::reached`].
+    reached: ByDurability<AtomicU64>,
+    /// See [`Self::request`].
+    is_requested: ByDurability<AtomicBool>,
+    /// `--sync`.
+    pub sync: DiskSync,
     has_failed: AtomicBool,
-    /// See [`Self::require_disk`].
-    is_disk_required: AtomicBool,
 }
 
 #[derive(Debug)]
@@ -212,8 +210,8 @@ pub struct JournalBatch<S: StateMachine> {
 }
 
 impl<S: StateMachine> Journal<S> {
-    /// Creates an empty journal. See [`Self::is_strict`].
-    pub fn new(is_strict: bool) -> Self {
+    /// Creates an empty journal.
+    pub fn new(sync: DiskSync) -> Self {
         let queue = ChangeQueue {
             changes: VecDeque::new(),
             through: 0,
@@ -229,48 +227,45 @@ impl<S: StateMachine> Journal<S> {
             count: AtomicU64::new(0),
             bytes: AtomicUsize::new(0),
             requested: AtomicUsize::new(0),
-            written: AtomicU64::new(0),
-            is_strict,
-            is_urgent: AtomicBool::new(false),
+            reached: ByDurability::default(),
+            is_requested: ByDurability::default(),
+            sync,
             has_failed: AtomicBool::new(false),
-            is_disk_required: AtomicBool::new(false),
         }
     }
 
     // ---- Partition interface --------------------------------------------------------------------
 
-    /// Returns the number of changes so far. They are on disk once [`Self::written`] reaches it.
+    /// Returns the number of changes so far.
     pub fn count(&self) -> u64 {
         self.count.load(Ordering::Acquire)
     }
 
-    /// Returns the [`Self::count`] through which nothing needs to wait for the disk. Those changes
-    /// are on disk, unless the disk has failed and the node is running from memory.
-    pub fn written(&self) -> u64 {
-        self.written.load(Ordering::Acquire)
+    /// Returns the [`Self::count`] through which all changes have reached `level`.
+    pub fn reached(&self, level: Durability) -> u64 {
+        self.reached[level].load(Ordering::Acquire)
     }
 
-    /// Requests an immediate write of the backlog. See [`Self::take_flush_request`].
-    pub fn request_flush(&self) {
-        self.is_urgent.store(true, Ordering::Release);
+    /// Returns whether all changes so far have reached `level`.
+    pub fn is_all(&self, level: Durability) -> bool {
+        self.count() <= self.reached(level)
     }
 
-    /// Returns whether the backlog must be written immediately, and clears the request.
-    pub fn take_flush_request(&self) -> bool {
-        let has_waiters = self.is_strict && self.count() > self.written();
-        let is_urgent = self.is_urgent.load(Ordering::Relaxed);
-        has_waiters || (is_urgent && self.is_urgent.swap(false, Ordering::AcqRel))
+    /// Asks for the changes so far to reach `level` without delay. See [`Self::take_request`].
+    pub fn request(&self, level: Durability) {
+        self.is_requested[level].store(true, Ordering::Release);
+    }
+
+    /// Returns whether `level` has been [requested](Self::request), and clears the request.
+    pub fn take_request(&self, level: Durability) -> bool {
+        let is_requested = &self.is_requested[level];
+        is_requested.load(Ordering::Relaxed) && is_requested.swap(false, Ordering::AcqRel)
     }
 
     /// Returns whether the disk has failed and does not have all replicas again yet. During that
-    /// time, [`Self::written`] does not prove that a change is on disk.
+    /// time, the node rejects writes.
     pub fn has_failed(&self) -> bool {
         self.has_failed.load(Ordering::Acquire)
-    }
-
-    /// Returns whether writes must be rejected because the disk has failed.
-    pub fn rejects(&self) -> bool {
-        self.has_failed() && (self.is_strict || self.is_disk_required.load(Ordering::Acquire))
     }
 
     /// Returns whether the backlog is large enough for callers to be throttled.
@@ -288,11 +283,6 @@ impl<S: StateMachine> Journal<S> {
     /// Charges a requested chunk of about `bytes` to the transfer quota.
     pub fn count_chunk(&self, bytes: usize) {
         self.requested.fetch_add(bytes, Ordering::Relaxed);
-    }
-
-    /// Returns whether a follower may acknowledge only what is on disk.
-    pub fn delays_acks(&self) -> bool {
-        self.is_strict || self.rejects() || self.bytes.load(Ordering::Relaxed) >= ACKS_WAIT_BYTES
     }
 
     /// Returns whether a follower must drop its owner's operations and catch up later.
@@ -376,21 +366,16 @@ impl<S: StateMachine> Journal<S> {
         .collect()
     }
 
-    /// Advances [`Self::written`].
-    pub fn set_written(&self, count: u64) {
-        self.written.fetch_max(count, Ordering::AcqRel);
+    /// Advances [`Self::reached`] for `level`, and first for the level that it implies.
+    pub fn set_reached(&self, level: Durability, count: u64) {
+        for level in [Durability::Written, level] {
+            self.reached[level].fetch_max(count, Ordering::AcqRel);
+        }
     }
 
-    /// Records whether the disk has failed. See [`Self::rejects`].
+    /// Sets [`Self::has_failed`].
     pub fn set_failed(&self, has_failed: bool) {
         self.has_failed.store(has_failed, Ordering::Release);
-    }
-
-    /// Makes a node with a failed disk reject writes even if the journal is not strict. This is
-    /// necessary if the directory is marked as intact and the marker cannot be removed, because the
-    /// next process would consider itself in sync despite lacking those writes.
-    pub fn require_disk(&self, is_required: bool) {
-        self.is_disk_required.store(is_required, Ordering::Release);
     }
 
     /// Drops the backlog and all further changes until [`Self::resume`], after a disk failure.
@@ -460,7 +445,7 @@ impl<S: StateMachine> Journal<S> {
             change,
         });
         if self.bytes.fetch_add(size, Ordering::Relaxed) + size >= URGENT_BYTES {
-            self.request_flush();
+            self.request(Durability::Written);
         }
     }
 }

@@ -55,6 +55,7 @@ mod availability;
 mod context;
 mod delays;
 mod disk;
+mod durability;
 mod fencing;
 mod flush;
 mod follower;
@@ -63,6 +64,7 @@ mod journal;
 mod local;
 mod machine;
 mod message;
+mod own_disk;
 mod owner;
 mod owner_table;
 mod placement;
@@ -85,6 +87,7 @@ pub use ringpost_map::epoch::{EpochId, Offset, Process};
 
 pub use self::availability::Availability;
 pub use self::context::{Config, Context};
+pub use self::durability::{ByDurability, Durability};
 pub use self::history::{Epoch, History, Position, ReplicaExtent};
 pub use self::journal::{
     ChangeOf, Journal, JournalBatch, JournalRecord, RecordLocation, RecordOf, ReplicaChange,

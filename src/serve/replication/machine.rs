@@ -11,6 +11,7 @@ use ringpost_common::error::Outcome;
 use ringpost_map::epoch::{Offset, Process};
 use ringpost_map::{Entry, EntryChangeKind};
 
+use crate::durability::Durability;
 use crate::fencing::Fencing;
 use crate::history::Position;
 use crate::journal::{Journal, RecordOf};
@@ -92,16 +93,16 @@ impl<S: StateMachine, T> Partition<S, T> {
         self.local.former = former.map(Box::new);
     }
 
-    /// Completes the [`Output::AwaitDisk`] with this position: all changes that were in the journal
-    /// at that time are now on disk.
-    pub fn written(&mut self, step: &mut Step<'_, S, T>, through: Position) {
+    /// Completes the [`Output::AwaitDisk`] with this position and level: all changes that were in
+    /// the journal at that time have reached the level.
+    pub fn written(&mut self, step: &mut Step<'_, S, T>, through: Position, level: Durability) {
         match &mut self.role {
-            Role::Owner(owner) => owner.written(step, through),
-            Role::Rebuilding(rebuild) => {
+            Role::Owner(owner) => owner.written(step, through, level),
+            Role::Rebuilding(rebuild) if level == Durability::Synced => {
                 rebuild.written(through);
                 self.advance(step);
             }
-            Role::Follower => {}
+            Role::Rebuilding(_) | Role::Follower => {}
         }
     }
 
@@ -406,12 +407,8 @@ impl<S: StateMachine, T> Partition<S, T> {
             Role::Follower | Role::Rebuilding(_) if entry.is_in_sync(me) => {
                 let is_loss = entry.loss == Some(entry.epoch);
                 let replica = self.local.take_for_owner(step.now, is_loss);
-                let is_strict = self
-                    .local
-                    .journal
-                    .iter()
-                    .any(|(journal, _)| journal.is_strict);
-                self.role = Role::Owner(Box::new(Owner::new(me, entry, replica, is_strict)));
+                let sync = self.local.journal.as_ref().map(|(journal, _)| journal.sync);
+                self.role = Role::Owner(Box::new(Owner::new(me, entry, replica, sync)));
             }
             Role::Follower => self.role = Role::Rebuilding(Box::new(Rebuild::new())),
             Role::Rebuilding(_) | Role::Owner(_) => {}

@@ -5,15 +5,18 @@
 
 use std::collections::VecDeque;
 
+use ringpost_common::config::DiskSync;
 use ringpost_map::advertised::Intent;
 use ringpost_map::epoch::{EpochId, Offset, Process};
 use ringpost_map::{Entry, EntryChangeKind, Incarnation};
 
+use crate::durability::Durability;
 use crate::fencing::Fencing;
 use crate::flush::Flushes;
 use crate::follower::{Follower, Progress};
 use crate::history::Position;
 use crate::message::{Attempt, Follow, IfBehind, ReplicaMessage, ReportOf, SnapshotChunk};
+use crate::own_disk::OwnDisk;
 use crate::replica::Replica;
 use crate::replica_set::{ReplicaSetInputs, next_replica_set};
 use crate::retained::RetainedOperation;
@@ -44,15 +47,6 @@ const FRESH_MS: Millis = 1000;
 const COMMIT_LAG_MAX: Offset = 8;
 /// How many append times an idle owner keeps capacity for. A node has thousands of idle partitions.
 const IDLE_APPENDS_MAX: usize = 4;
-
-/// The progress of the owner's own disk under `--sync always`, which commits must wait for.
-#[derive(Debug, Default)]
-struct StrictDisk {
-    /// The last offset that is on disk.
-    written: Offset,
-    /// The offset of the last [`Output::AwaitDisk`].
-    requested: Offset,
-}
 
 /// An owner's state for one epoch.
 #[derive(Debug)]
@@ -98,16 +92,18 @@ pub(super) struct Owner<S: StateMachine, T> {
     /// Writes are paused so that everything is committed at the handoff, and no caller has to
     /// retry.
     is_handing_off: bool,
-    disk: Option<StrictDisk>,
+    /// `None` if the node has no data directory.
+    disk: Option<OwnDisk>,
 }
 
 impl<S: StateMachine, T> Owner<S, T> {
-    /// Starts the entry's epoch. Call [`Self::set_required`] and [`Self::advance`] afterward.
+    /// Starts the entry's epoch. `sync` is `None` if the node has no data directory. Call
+    /// [`Self::set_required`] and [`Self::advance`] afterward.
     pub(super) fn new(
         me: Incarnation,
         entry: &Entry,
         mut replica: Box<Replica<S>>,
-        is_strict: bool,
+        sync: Option<DiskSync>,
     ) -> Self {
         // The owner that declared the last loss may have stopped before recording it in its
         // history. If so, this epoch records it instead.
@@ -136,7 +132,7 @@ impl<S: StateMachine, T> Owner<S, T> {
             under_replicated_since: None,
             ready_since: None,
             is_handing_off: false,
-            disk: is_strict.then(StrictDisk::default),
+            disk: sync.map(OwnDisk::new),
         }
     }
 
@@ -157,6 +153,9 @@ impl<S: StateMachine, T> Owner<S, T> {
         self.listed = listed
             .filter(|incarnation| *incarnation != self.me)
             .collect();
+        if let Some(disk) = &mut self.disk {
+            disk.set_alone(self.listed.is_empty());
+        }
         self.required.clone_from(&self.listed);
         if let Some(EntryChangeKind::SetReplicas(proposed)) = proposal {
             let proposed = proposed.iter().map(|replica| replica.incarnation);
@@ -293,9 +292,14 @@ impl<S: StateMachine, T> Owner<S, T> {
     }
 
     /// See [`Partition::written`](crate::Partition::written).
-    pub(super) fn written(&mut self, step: &mut Step<'_, S, T>, through: Position) {
+    pub(super) fn written(
+        &mut self,
+        step: &mut Step<'_, S, T>,
+        through: Position,
+        level: Durability,
+    ) {
         if let Some(disk) = self.disk.as_mut().filter(|_| through.epoch == self.epoch) {
-            disk.written = disk.written.max(through.offset);
+            disk.complete(through.offset, level);
             self.commit(step);
         }
     }
@@ -305,11 +309,8 @@ impl<S: StateMachine, T> Owner<S, T> {
     pub(super) fn commit(&mut self, step: &mut Step<'_, S, T>) {
         let epoch = self.epoch;
         let offset = self.replica.end();
-        if let Some(disk) = self.disk.as_mut().filter(|disk| disk.requested < offset) {
-            disk.requested = offset;
-            // This position supersedes the previous one in the step.
-            step.out.pop_if(|last| matches!(last, Output::AwaitDisk(_)));
-            step.out.push(Output::AwaitDisk(Position { epoch, offset }));
+        if let Some(disk) = &mut self.disk {
+            disk.request(step, Position { epoch, offset });
         }
         if let Some(committed) = self.acknowledged(step) {
             self.commit_through(step, committed);
@@ -353,7 +354,7 @@ impl<S: StateMachine, T> Owner<S, T> {
         // unbounded.
         let end = self.replica.end();
         let acked = self.followers.iter().filter_map(Follower::acked);
-        let acked = acked.chain(self.disk.as_ref().map(|disk| disk.written));
+        let acked = acked.chain(self.disk.as_ref().map(OwnDisk::acked));
         let acked = acked.min().unwrap_or(end);
         match self.committed {
             // The first commit opens the partition, and must cover everything that the owner
@@ -623,7 +624,11 @@ impl<S: StateMachine, T> Owner<S, T> {
     ) {
         let member = step.others().find(|member| member.process == node);
         let is_needed = member.is_none_or(|member| self.required.contains(&member.incarnation));
-        if !is_needed && step.are_desired_in_sync(entry) && !step.desired().contains(&node) {
+        // An owner that has just become the only replica must first sync what it committed earlier.
+        let is_durable = |disk: &OwnDisk| Some(disk.acked()) >= self.committed;
+        let is_redundant =
+            self.disk.as_ref().is_none_or(is_durable) && step.are_desired_in_sync(entry);
+        if !is_needed && is_redundant && !step.desired().contains(&node) {
             self.followers.retain(|follower| follower.process != node);
             self.flushes.remove_node(node);
             let token = fencing.issue(step, self.epoch);
@@ -703,7 +708,7 @@ impl<S: StateMachine, T> Owner<S, T> {
     /// a crash, this node would resume from a different state, which would conflict with any
     /// replica that it had listed in the meantime.
     fn has_unwritten_loss(&self) -> bool {
-        let is_unwritten = |disk: &StrictDisk| disk.written < self.replica.end();
+        let is_unwritten = |disk: &OwnDisk| disk.acked() < self.replica.end();
         self.committed.is_none()
             && self.replica.history().follows_loss()
             && self.disk.as_ref().is_some_and(is_unwritten)

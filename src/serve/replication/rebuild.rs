@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 use ringpost_map::epoch::{Offset, Process};
 use ringpost_map::{Entry, EntryChangeKind, Incarnation};
 
+use crate::durability::Durability;
 use crate::fencing::Fencing;
 use crate::history::{Position, ReplicaExtent};
 use crate::local::LocalReplicas;
@@ -68,7 +69,7 @@ enum Decision {
     },
 }
 
-/// Whether the rebuilt replica is on disk through a position. Used only under `--sync always`.
+/// Whether the rebuilt replica is synced through a position.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum OnDisk {
     No,
@@ -187,13 +188,9 @@ impl<S: StateMachine> Rebuild<S> {
         };
         // Propose the replica only once it is on disk. After a crash, this node would return as the
         // same incarnation, which the map would list as the only in-sync replica.
-        let is_strict = local
-            .journal
-            .as_ref()
-            .is_some_and(|(journal, _)| journal.is_strict);
-        if is_strict && end.offset > 0 && self.on_disk != OnDisk::Yes(end) {
+        if local.journal.is_some() && end.offset > 0 && self.on_disk != OnDisk::Yes(end) {
             if std::mem::replace(&mut self.on_disk, OnDisk::Pending(end)) != OnDisk::Pending(end) {
-                step.out.push(Output::AwaitDisk(end));
+                step.out.push(Output::AwaitDisk(end, Durability::Synced));
             }
             return None;
         }

@@ -333,8 +333,9 @@ impl<S: StateMachine, T> PartitionSet<S, T> {
                 }
                 Effect::Propose(change)
             }
-            Output::AwaitDisk(position) => {
-                return self.disk.defer(partition, Deferred::Written(position));
+            Output::AwaitDisk(position, level) => {
+                let action = Deferred::Written(position, level);
+                return self.disk.defer(partition, level, action);
             }
             Output::Flush {
                 to,
@@ -369,20 +370,22 @@ impl<S: StateMachine, T> PartitionSet<S, T> {
         self.effects.push_back(effect);
     }
 
-    /// Resumes the actions that were waiting for the disk. Call this after each journal write.
+    /// Resumes the actions that were waiting for the disk. Call this after each write or sync.
     pub fn changes_written(&mut self, ctx: &Context<'_>) {
-        // Only the last position of each partition matters.
+        // Only the last position of each partition and level matters.
         let mut written = BTreeMap::new();
         for (partition, action) in self.disk.take_ready() {
             match action {
                 Deferred::Ack(to, ack) => self.effects.push_back(Effect::Send(to, partition, ack)),
-                Deferred::Written(position) => _ = written.insert(partition, position),
+                Deferred::Written(position, level) => {
+                    _ = written.insert((partition, level), position)
+                }
                 Deferred::Flushed(to, response) => self.confirm_flush(ctx, partition, to, response),
             }
         }
-        for (partition, through) in written {
+        for ((partition, level), through) in written {
             self.change(ctx, partition, |machine, step| {
-                machine.written(step, through);
+                machine.written(step, through, level);
             });
         }
     }
@@ -569,8 +572,8 @@ impl<S: StateMachine, T> PartitionSet<S, T> {
             self.change(ctx, partition, Partition::tick);
         }
         if self.awaits_disk() {
-            // The disk writer reports only new changes. A rebuilt replica that was already on disk
-            // would otherwise wait forever.
+            // The disk writer reports only new changes. A replica that was already on disk would
+            // otherwise wait forever.
             self.changes_written(ctx);
         }
     }

@@ -9,6 +9,7 @@ use ringpost_map::advertised::Intent;
 use ringpost_map::epoch::{Offset, Process};
 use ringpost_map::{DirectoryId, Entry, EntryChange, Incarnation};
 
+use crate::durability::Durability;
 use crate::history::Position;
 use crate::message::{Attempt, MessageOf};
 use crate::state_machine::{Millis, StateMachine, TopicOf};
@@ -20,10 +21,10 @@ const SLOW_MAX_MS: Millis = 6000;
 /// How the state of this node's disk affects its partitions.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum LocalDisk {
-    /// The disk is healthy, the node has none, or the node is running from memory after a failure.
+    /// The disk is healthy, or the node has none.
     #[default]
     Normal,
-    /// The disk has failed under `--sync always`, so this node acknowledges and commits nothing.
+    /// The disk has failed, so this node acknowledges and commits nothing.
     Rejecting,
 }
 
@@ -214,9 +215,9 @@ impl<'a, S: StateMachine, T> Deref for Step<'a, S, T> {
 pub enum Output<S: StateMachine, T> {
     /// Send a message to another node, after all earlier messages to that node.
     Send { to: Process, message: MessageOf<S> },
-    /// Send an acknowledgment, after all earlier ones. It must wait for the disk if the journal
-    /// requires that, or if it `completes_backfill`, because the owner may then drop other
-    /// replicas.
+    /// Send an acknowledgment, after all earlier ones. All changes so far must first be as durable
+    /// as [`Durability::required`] says, or synced if it `completes_backfill`, because the owner
+    /// may then drop other replicas.
     Acknowledge {
         to: Process,
         message: MessageOf<S>,
@@ -224,9 +225,9 @@ pub enum Output<S: StateMachine, T> {
     },
     /// Submit an entry change to the map. It may be lost.
     Propose(EntryChange),
-    /// Call [`Partition::written`](crate::Partition::written) with this position once all changes
-    /// so far are on disk.
-    AwaitDisk(Position),
+    /// Call [`Partition::written`](crate::Partition::written) with this position and level once
+    /// all changes so far have reached the level.
+    AwaitDisk(Position, Durability),
     /// Call [`Partition::next_chunk`](crate::Partition::next_chunk) once
     /// [`Transfers`](crate::Transfers) has capacity for a chunk from this node.
     WantsChunk(Process, ChunkPriority),
@@ -241,7 +242,7 @@ pub enum Output<S: StateMachine, T> {
         /// requests are meaningful.
         positions: Vec<Position>,
     },
-    /// Send [`Flushed`](crate::ReplicaMessage::Flushed) once all changes so far are on disk:
+    /// Send [`Flushed`](crate::ReplicaMessage::Flushed) once all changes so far are synced:
     /// immediately on a diskless node, and never if the disk has failed. If `to` is `None`, pass it
     /// to [`Partition::receive`](crate::Partition::receive) as a message from this node.
     Flush {

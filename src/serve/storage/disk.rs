@@ -1,10 +1,10 @@
 //! Blocking I/O for a running node: appends to the journal, and compacts it into checkpoints.
 //!
 //! In normal operation, the writer task alternates between `Disk::commit` and `Disk::compact`. A
-//! *commit* appends a batch of changes to the journal and syncs it. Journals only grow, so from
-//! time to time a *compaction* replaces them:
+//! *commit* syncs the journal, to which the `Tail` appends in the meantime. Journals only grow, so
+//! from time to time a *compaction* replaces them:
 //!
-//! 1. Start a new journal, which receives all further commits.
+//! 1. Start a new journal, which receives all further changes.
 //! 2. For each group of partitions that has changed, write a new checkpoint. It replaces the
 //!    group's old file as soon as it is complete.
 //! 3. Delete the older journals, whose changes are now all in checkpoints.
@@ -23,12 +23,11 @@
 //! - A *journal* file lists changes in order. The `Journal` type is the in-memory queue of changes
 //!   that are waiting to be written. While it is *suspended*, it drops changes, so only a repair
 //!   can bring the disk up to date.
-//! - The journal is *strict* with `--sync always`: a message is accepted only once it is on disk.
 //! - A *checkpoint* is a snapshot of the replicas in one *group* of partitions.
 //! - The *manifest* lists the *live* files, which are the ones that recovery reads.
 //! - A journal is *sealed* once the manifest records its final length.
-//! - The `complete` *marker* is a file whose presence tells the next process that the directory
-//!   holds everything this node acknowledged.
+//! - The `complete` *marker* is a file whose presence tells the next process that everything this
+//!   node acknowledged was synced. It exists after a clean shutdown, and under `--sync always`.
 //! - A corrupt file is *set aside*: kept for inspection for a limited time instead of being
 //!   deleted.
 
@@ -41,6 +40,7 @@ use std::time::Duration;
 
 use ringpost_chat::{Journal, JournalRecord};
 use ringpost_cluster::ring::PartitionId;
+use ringpost_common::config::DiskSync;
 use ringpost_engine::router::Compactions;
 use ringpost_protocol::wire::Wire as _;
 use ringpost_protocol::wire::proto::FileHeader;
@@ -50,10 +50,9 @@ use super::manifest::{self, COMPLETE, FileName, Files, GROUPS, MANIFEST, RESTORE
 use super::record::RecordWriter;
 use super::recovery::RecoveredDirectory;
 use super::set_aside::SetAside;
+use super::tail::{Synced, Tail};
 
 const MIB: u64 = 1024 * 1024;
-/// A commit stops taking changes once it reaches this size.
-const COMMIT_BYTES: usize = 4 * 1024 * 1024;
 /// Compaction starts when the journals exceed both this size and the total size of the checkpoints.
 const JOURNAL_BYTES_MIN: u64 = 32 * MIB;
 /// Minimum number of bytes written per compaction step. Commits wait while a step runs. A smaller
@@ -86,6 +85,8 @@ pub(super) struct Settings {
     pub directory: PathBuf,
     /// Written at the start of every file.
     pub header: FileHeader,
+    /// See [`manifest::boot_id`].
+    pub boot_id: Option<String>,
     pub compact_interval: Duration,
     pub journal: Arc<Journal>,
     pub requests: Arc<Compactions>,
@@ -94,8 +95,8 @@ pub(super) struct Settings {
 /// The result of [`Disk::commit`].
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Commit {
-    /// The [`Journal::count`] up to which all changes are durable. `None` during a repair.
-    pub written: Option<u64>,
+    /// The [`Journal::count`] up to which all changes are synced. `None` during a repair.
+    pub synced: Option<u64>,
     /// Whether more changes are waiting to be committed.
     pub has_more: bool,
     /// Whether [`Disk::compact`] has work to do.
@@ -159,9 +160,11 @@ pub(super) struct Disk {
     files: Files,
     last_number: u64,
     /// The journal being appended to. `None` before the first one is created and after a failure.
-    current: Option<OpenFile>,
-    /// A closed journal whose file may be longer than `files` records. It is truncated to that
-    /// length before the next journal starts.
+    current: Option<FileName>,
+    /// The open file of `current`.
+    pub tail: Arc<Tail>,
+    /// A closed journal whose file may be unsynced, or longer than `files` records. It is truncated
+    /// to that length and synced before the next journal starts.
     unsealed: Option<FileName>,
     /// Files to delete once the next manifest is written.
     obsolete: Vec<FileName>,
@@ -194,13 +197,14 @@ impl Disk {
         recovered: RecoveredDirectory,
         has_gaps: bool,
     ) -> Self {
-        let stays_complete = settings.journal.is_strict && recovered.loss.is_none();
+        let stays_complete = settings.journal.sync == DiskSync::Always && recovered.loss.is_none();
         let is_new = recovered.files.is_empty();
         Self {
             lock,
             files: recovered.files,
             last_number: recovered.last_number,
             current: None,
+            tail: Arc::new(Tail::new(Arc::clone(&settings.journal))),
             unsealed: recovered.open_journal,
             obsolete: recovered.orphans,
             damaged: recovered
@@ -237,10 +241,11 @@ impl Disk {
             data_dir::restrict(&self.path(&name));
         }
         if self.needs_repair {
-            self.begin_compaction(source, None)
-        } else {
-            self.begin_journal(source)
+            return self.begin_compaction(source, None);
         }
+        let writer = self.begin_journal(source)?;
+        self.tail.open(writer, false);
+        Ok(())
     }
 
     /// Appends the oldest pending changes to the journal and syncs it. Also starts a compaction if
@@ -267,19 +272,14 @@ impl Disk {
                 after_count,
             });
         }
-        // Write and sync the next batch.
-        let taken = journal.take(COMMIT_BYTES, source.clock());
-        if !taken.records.is_empty() {
-            self.append(source, taken.records)?;
-        }
-        let written = (!self.needs_repair).then_some(taken.count);
-        if journal.is_strict && written.is_some() {
+        let synced = self.sync(source)?;
+        if journal.sync == DiskSync::Always && synced.is_sound {
             self.mark_complete()?;
         }
         // Start a compaction if one is due, or if the changes that a request waits for are written.
         let request = self
             .request
-            .filter(|request| request.after_count <= taken.count);
+            .filter(|request| request.after_count <= synced.count);
         if self.compaction.is_none() && (request.is_some() || self.is_compaction_due(source)) {
             self.check_files()?;
             self.begin_compaction(source, request.map(|request| request.number))?;
@@ -294,8 +294,8 @@ impl Disk {
         self.set_aside
             .delete(|at_s| now_s.abs_diff(at_s) >= age_max.as_secs())?;
         Ok(Commit {
-            written,
-            has_more: taken.has_more,
+            synced: synced.is_sound.then_some(synced.count),
+            has_more: synced.has_more,
             is_compaction_running: self.compaction.is_some(),
         })
     }
@@ -341,42 +341,37 @@ impl Disk {
         self.settings.directory.join(name)
     }
 
-    fn append(&mut self, source: &impl Source, records: Vec<JournalRecord>) -> io::Result<()> {
-        let mut changes = records.iter().flat_map(|record| &record.all);
-        if changes.any(|(_, change)| change.may_erase()) {
+    /// Writes the next batch, syncs the journal, and accounts for what that has added to it.
+    fn sync(&mut self, source: &impl Source) -> io::Result<Synced> {
+        let synced = self.tail.sync(source.clock())?;
+        if synced.has_erased {
             // The other half of the interval is left for the compaction itself.
             let latest = source.now() + self.settings.compact_interval / 2;
             self.erase_at.get_or_insert(latest);
         }
-        let current = self
-            .current
-            .as_mut()
-            .expect("commit opens a journal before appending");
-        let before = current.writer.bytes();
-        for record in records {
-            current.writer.append(&record.into_proto())?;
-        }
-        current.writer.commit()?;
         if let Some(compaction) = &mut self.compaction {
-            compaction.debt += COMPACTION_PACE * (current.writer.bytes() - before);
+            compaction.debt += COMPACTION_PACE * synced.bytes;
         }
         // Writes to a deleted file succeed, so check that the file still exists.
-        let name = current.name.to_string();
-        self.check_file(&name)
+        if let Some(name) = self.current.filter(|_| synced.bytes > 0) {
+            self.check_file(&name.to_string())?;
+        }
+        Ok(synced)
     }
 
-    /// Closes the current journal at its synced length, and returns its name.
+    /// Closes the current journal, and returns its name.
     fn close_journal(&mut self) -> Option<FileName> {
-        let OpenFile { name, writer } = self.current.take()?;
-        self.files.insert(name, Some(writer.synced_bytes()));
-        if writer.bytes() > writer.synced_bytes() {
+        let (name, (bytes, is_synced)) = self.current.take().zip(self.tail.close())?;
+        self.files.insert(name, Some(bytes));
+        if !is_synced {
             self.unsealed = Some(name);
         }
         Some(name)
     }
 
-    /// Closes the current journal, if any, then creates a new one and adds it to the manifest.
-    fn begin_journal(&mut self, source: &impl Source) -> io::Result<()> {
+    /// Closes the current journal, if any, then creates a new one and adds it to the manifest. The
+    /// caller must pass the returned file to [`Tail::open`].
+    fn begin_journal(&mut self, source: &impl Source) -> io::Result<RecordWriter> {
         let directory = self.settings.directory.clone();
         // Make sure that the directory exists and that we hold its lock.
         if let Some(lock) = &mut self.lock {
@@ -387,7 +382,7 @@ impl Disk {
         }
         self.clear_invalid_marker()?;
         self.close_journal();
-        // Cut any unsynced tail off the previous journal, so that it matches its recorded length.
+        // Make the previous journal durable at exactly its recorded length.
         if let Some(name) = self.unsealed.take()
             && let Some(Some(bytes)) = self.files.get(&name)
             && data_dir::truncate(&self.path(&name.to_string()), *bytes).is_err()
@@ -409,8 +404,12 @@ impl Disk {
         file.writer.commit()?;
         self.obsolete.pop();
         self.files.insert(file.name, None);
-        self.current = Some(file);
-        self.write_manifest(source)
+        if let Err(error) = self.write_manifest(source) {
+            self.retire(|name| name == file.name);
+            return Err(error);
+        }
+        self.current = Some(file.name);
+        Ok(file.writer)
     }
 
     fn last_started_request(&self) -> u64 {
@@ -422,7 +421,7 @@ impl Disk {
     }
 
     fn is_compaction_due(&self, source: &impl Source) -> bool {
-        let current_bytes = self.current.as_ref().map_or(0, |file| file.writer.bytes());
+        let current_bytes = self.tail.bytes();
         let mut journals = current_bytes;
         let mut checkpoints = 0;
         for (name, bytes) in &self.files {
@@ -445,8 +444,9 @@ impl Disk {
 
     fn begin_compaction(&mut self, source: &impl Source, request: Option<u64>) -> io::Result<()> {
         self.is_compacting = true;
-        self.begin_journal(source)?;
+        let writer = self.begin_journal(source)?;
         self.needs_repair |= self.settings.journal.resume();
+        self.tail.open(writer, self.needs_repair);
         // A group needs a new checkpoint if it has changed or its file has been deleted.
         let changed = self.settings.journal.take_changed();
         self.stale.extend(changed.into_iter().map(group_of));
@@ -515,7 +515,7 @@ impl Disk {
     /// Completes a compaction by deleting the older journals, whose changes are now all in
     /// checkpoints.
     fn finish(&mut self, source: &impl Source, request: Option<u64>) -> io::Result<()> {
-        let current = self.current.as_ref().map(|file| file.name);
+        let current = self.current;
         self.retire(|name| name.group().is_none() && Some(name) != current);
         self.is_compacting = false;
         self.write_manifest(source)?;
@@ -524,6 +524,7 @@ impl Disk {
         }
         data_dir::sync(&self.settings.directory)?;
         self.needs_repair = false;
+        self.tail.end_repair();
         let done = &self.settings.requests.done;
         done.fetch_max(request.unwrap_or(0), Ordering::AcqRel);
         Ok(())
@@ -594,6 +595,7 @@ impl Disk {
             &self.settings.header,
             &self.files,
             self.is_compacting,
+            self.settings.boot_id.as_deref(),
         )?;
         while let Some(name) = self.obsolete.last().map(FileName::to_string) {
             if self.damaged.contains(&name) {
@@ -608,20 +610,15 @@ impl Disk {
 
     /// Deletes the [`COMPLETE`] marker if this process cannot guarantee that it is true.
     ///
-    /// Without the marker, the next process assumes a loss anyway, so the [`RESTORED`] file can be
-    /// deleted as well, but only afterward.
+    /// The [`RESTORED`] file goes with it, because the loss that it declares has been recorded.
     fn clear_invalid_marker(&mut self) -> io::Result<()> {
         if self.marker == Marker::Invalid {
             for name in [COMPLETE, RESTORED] {
                 let path = self.path(name);
                 if path.try_exists()? {
-                    // If we fail to delete the marker, the next process will trust this directory.
-                    // Until it is gone, the node must not accept messages from memory alone.
-                    self.settings.journal.require_disk(name == COMPLETE);
                     data_dir::remove(&path)?;
                     data_dir::sync(&self.settings.directory)?;
                 }
-                self.settings.journal.require_disk(false);
             }
             self.marker = Marker::Absent;
         } else if !self.path(COMPLETE).exists() {

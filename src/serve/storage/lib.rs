@@ -2,12 +2,13 @@
 //!
 //! This crate deals only with files. `ringpost_chat` defines what the records mean, and
 //! `proto/ringpost/disk/v1/files.proto` specifies the format. At startup, [`open`] replays the
-//! directory into the router and returns the [`JournalWriter`] task that keeps it up to date.
+//! directory into the router and returns the [`JournalWriter`] that keeps it up to date.
 //!
 //! - `recovery` reads the directory at startup and detects corrupt or missing files, which
 //!   `set_aside` keeps for inspection.
-//! - `writer` is the task that drives `disk` and notifies the router when changes are durable.
-//! - `disk` appends to the journal, compacts it, and repairs the files after a failure.
+//! - `writer` drives `tail` and `disk`, and notifies the router when changes are durable.
+//! - `tail` appends to the journal.
+//! - `disk` syncs the journal, compacts it, and repairs the files after a failure.
 //! - `record` implements checksummed record files, and `manifest` tracks which of them are live.
 //! - `data_dir` handles permissions, locking and free space.
 //! - `map_files` stores the Raft log, cluster ID and directory tokens, and `reserve` holds back
@@ -31,6 +32,7 @@ mod record;
 mod recovery;
 mod reserve;
 mod set_aside;
+mod tail;
 mod writer;
 
 use std::io;
@@ -86,7 +88,7 @@ pub fn open(
 ) -> Result<(Arc<Router>, Option<JournalWriter>), OpenError> {
     let Some(path) = &config.data_dir else {
         if config.sync == DiskSync::Always {
-            tracing::warn!(node = %config.id, "--sync has no effect without --data-dir");
+            tracing::warn!(node = %config.id, "--sync has no effect without a data directory");
         }
         return Ok((Arc::new(router), None));
     };
@@ -99,12 +101,13 @@ pub fn open(
 
 fn open_directory(router: Router, config: &Config, path: &Path) -> Result<JournalWriter, Unusable> {
     let header = header(config, router.partitions().count());
-    let journal = Arc::new(Journal::new(config.sync == DiskSync::Always));
+    let journal = Arc::new(Journal::new(config.sync));
+    let boot_id = manifest::boot_id();
     let mut replay = router.replay(&journal);
     // Replay the files, and report any damage or loss.
     let lock = lock(path)?;
     let recovered = match lock {
-        Some(_) => recovery::read(path, &header, &mut replay)?,
+        Some(_) => recovery::read(path, &header, boot_id.as_deref(), &mut replay)?,
         None => RecoveredDirectory::default(),
     };
     for (file, damage) in &recovered.damaged {
@@ -123,28 +126,31 @@ fn open_directory(router: Router, config: &Config, path: &Path) -> Result<Journa
     let settings = Settings {
         directory: path.to_owned(),
         header,
+        boot_id,
         compact_interval: COMPACT_INTERVAL,
-        journal: Arc::clone(&journal),
+        journal,
         requests: Arc::clone(&handle.compactions),
     };
-    let urgent = Arc::clone(&handle.urgent);
     let has_gaps = replay.needs_checkpoints();
     let replicas = replay.finish();
     let had_replicas = !replicas.is_empty();
-    let router = router.with_journal(handle, replicas);
+    let router = router.with_journal(handle.clone(), replicas);
     let is_new = recovered.files.is_empty();
     // Persist any loss before the disk starts, because a repair removes the evidence.
     let recorded = map_files::record_loss(path, recovered.loss, recovered.coverage());
+    let coverage = recovered.coverage();
+    let may_be_stale = recovered
+        .loss
+        .is_some_and(recovery::LossReason::may_be_stale);
+    let disk = Disk::new(settings, lock, recovered, has_gaps);
     let writer = JournalWriter {
         had_replicas,
-        coverage: recovered.coverage(),
-        may_be_stale: recovered
-            .loss
-            .is_some_and(recovery::LossReason::may_be_stale),
+        coverage,
+        may_be_stale,
         router: Arc::new(router),
-        journal,
-        urgent,
-        disk: Arc::new(Mutex::new(Disk::new(settings, lock, recovered, has_gaps))),
+        handle,
+        tail: Arc::clone(&disk.tail),
+        disk: Arc::new(Mutex::new(disk)),
     };
     let started = recorded.and_then(|()| locked(&writer.disk).start(&*writer.router));
     if let Err(error) = started {

@@ -17,9 +17,9 @@ use super::record::RecordWriter;
 pub(super) const MANIFEST: &str = "manifest";
 /// The temporary name of a manifest that is being written.
 const NEW_MANIFEST: &str = "manifest.new";
-/// An empty marker file that exists only while the other files contain everything the node has
-/// acknowledged. It is a file instead of a flag in the manifest because a file can be deleted even
-/// on a full disk.
+/// An empty marker file that exists only while everything that the node has acknowledged is synced.
+/// It is a file instead of a flag in the manifest because a file can be deleted even on a full
+/// disk.
 pub(super) const COMPLETE: &str = "complete";
 /// A marker file that an operator creates to declare that the directory was restored to an older
 /// state.
@@ -92,6 +92,7 @@ pub(super) fn write(
     header: &FileHeader,
     files: &Files,
     is_compacting: bool,
+    boot_id: Option<&str>,
 ) -> io::Result<()> {
     let path = directory.join(NEW_MANIFEST);
     let mut writer = RecordWriter::create(&path, 0, header)?;
@@ -105,12 +106,20 @@ pub(super) fn write(
         inode,
         born_ns,
         is_compacting,
+        boot_id: boot_id.unwrap_or_default().to_owned(),
     })?;
     writer.sync()?;
     // The directory entries of new files must be durable before the manifest that lists them.
     data_dir::sync(directory)?;
     fs::rename(path, directory.join(MANIFEST))?;
     data_dir::sync(directory)
+}
+
+/// Returns the ID that the kernel chose when the machine started, if it provides one. Writes that
+/// are not synced yet last as long as this ID does.
+pub(super) fn boot_id() -> Option<String> {
+    let id = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
+    Some(id.trim().to_owned()).filter(|id| !id.is_empty())
 }
 
 /// Returns the files listed in a manifest, or `None` if any name is invalid.

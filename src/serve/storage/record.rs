@@ -14,6 +14,7 @@
 use std::fs::File;
 use std::io::{self, BufWriter, Read as _, Seek as _, SeekFrom, Write as _};
 use std::path::Path;
+use std::sync::Arc;
 
 use prost::Message;
 use ringpost_protocol::wire::proto::FileHeader;
@@ -47,7 +48,7 @@ fn seed(number: u64, position: u64, length: [u8; 4]) -> u64 {
 /// unknown state.
 #[derive(Debug)]
 pub(super) struct RecordWriter {
-    file: BufWriter<File>,
+    file: BufWriter<Arc<File>>,
     number: u64,
     header: FileHeader,
     bytes: u64,
@@ -65,7 +66,7 @@ impl RecordWriter {
             ..header.clone()
         };
         let mut writer = Self {
-            file: BufWriter::with_capacity(BUFFER_BYTES, file),
+            file: BufWriter::with_capacity(BUFFER_BYTES, Arc::new(file)),
             number,
             header: header.clone(),
             bytes: 0,
@@ -86,7 +87,7 @@ impl RecordWriter {
     }
 
     /// Returns the underlying file.
-    pub fn file(&self) -> &File {
+    pub fn file(&self) -> &Arc<File> {
         self.file.get_ref()
     }
 
@@ -101,9 +102,14 @@ impl RecordWriter {
         Ok(())
     }
 
+    /// Hands all records to the kernel.
+    pub fn flush(&mut self) -> io::Result<()> {
+        self.file.flush()
+    }
+
     /// Flushes and syncs all records to disk.
     pub fn sync(&mut self) -> io::Result<()> {
-        self.file.flush()?;
+        self.flush()?;
         self.file().sync_data()?;
         self.synced_bytes = self.bytes;
         Ok(())
@@ -112,12 +118,23 @@ impl RecordWriter {
     /// Like [`Self::sync`], but also records the length in the header, which lets a reader
     /// distinguish a truncated file from a torn write.
     pub fn commit(&mut self) -> io::Result<()> {
+        let bytes = self.begin_commit()?;
+        self.file().sync_data()?;
+        self.end_commit(bytes)
+    }
+
+    /// Does the part of [`Self::commit`] that precedes the sync, and returns the file's length.
+    /// More records may be appended before [`Self::end_commit`].
+    pub fn begin_commit(&mut self) -> io::Result<u64> {
         self.header.written_bytes = Some(self.bytes);
         self.write_header()?;
-        self.sync()?;
-        // Only now may the header claim that these bytes are synced. The update needs no sync of
-        // its own, because a stale header merely understates what is on disk.
-        self.header.synced_bytes = Some(self.bytes);
+        Ok(self.bytes)
+    }
+
+    /// Records that the first `bytes` have been synced. The update needs no sync of its own,
+    /// because a stale header merely understates what is on disk.
+    pub fn end_commit(&mut self, bytes: u64) -> io::Result<()> {
+        (self.synced_bytes, self.header.synced_bytes) = (bytes, Some(bytes));
         self.write_header()
     }
 

@@ -4,7 +4,7 @@
 //! 1. Read the manifest, which lists the live files and their lengths.
 //! 2. Replay the checkpoints and then the journals, skipping any invalid records.
 //! 3. Decide whether acknowledged data may be missing. It may be if a file is damaged, the
-//!    directory is a copy, or the `complete` marker file is absent.
+//!    directory is a copy, or the machine has restarted and the `complete` marker file is absent.
 //!
 //! # Terms
 //!
@@ -49,7 +49,7 @@ pub(super) enum LossReason {
     Damage,
     #[error("the directory is a copy or was restored")]
     Restored,
-    #[error("the previous process did not write all of its changes")]
+    #[error("the previous process may not have synced all of its changes")]
     Unfinished,
     #[error("the last write is corrupt and may have been acknowledged")]
     LastWrite,
@@ -80,6 +80,9 @@ pub(super) struct RecoveredDirectory {
     pub loss: Option<LossReason>,
     /// Set if the directory is a copy that may be older than the original.
     copy: Option<Coverage>,
+    /// Whether the machine has been up since the previous process wrote the files, so that they
+    /// include what it had not synced.
+    is_same_boot: bool,
     /// The checkpoint groups that have changes in a journal.
     pub changed: BTreeSet<usize>,
     /// Whether the files may contain data that has been removed from the replicas.
@@ -92,10 +95,12 @@ pub(super) fn check(directory: &Path, own: &FileHeader) -> Result<(), Unusable> 
     read_manifest(directory, own).map(drop)
 }
 
-/// Feeds every readable record to `replay`. `own` is the header that this node's files must have.
+/// Feeds every readable record to `replay`. `own` is the header that this node's files must have,
+/// and `boot_id` is the [current one](manifest::boot_id).
 pub(super) fn read(
     directory: &Path,
     own: &FileHeader,
+    boot_id: Option<&str>,
     replay: &mut Replay<State>,
 ) -> Result<RecoveredDirectory, Unusable> {
     let manifest = read_manifest(directory, own)?;
@@ -118,6 +123,7 @@ pub(super) fn read(
             }
             is_restored |= listing.is_copy;
             recovered.has_erased = listing.is_compacting;
+            recovered.is_same_boot = boot_id == Some(listing.boot_id.as_str());
             listing.files
         }
         // The directory is new.
@@ -159,7 +165,7 @@ pub(super) fn read(
         recovered.loss = Some(LossReason::Damage);
     } else if is_restored {
         recovered.loss = Some(LossReason::Restored);
-    } else if !is_complete {
+    } else if !is_complete && !recovered.is_same_boot {
         recovered.loss = Some(LossReason::Unfinished);
     }
     Ok(recovered)
@@ -222,8 +228,10 @@ impl RecoveredDirectory {
                     // updated only after the sync, so a power failure can leave it behind. The
                     // record may then have been synced and acknowledged, and corrupted later. A
                     // synced record cannot be truncated, so truncation is harmless, but a corrupt
-                    // record within the length that we had written counts as a possible loss.
-                    if error == RecordError::Corrupt && at < written {
+                    // record within the length that we had written counts as a possible loss. So
+                    // does any corrupt record if the machine has stayed up, because a process that
+                    // dies can only truncate one.
+                    if error == RecordError::Corrupt && (at < written || self.is_same_boot) {
                         self.loss = Some(LossReason::LastWrite);
                     }
                     // The rest of the file may contain part of a message that no replica holds. No
@@ -254,6 +262,7 @@ struct ManifestContent {
     files: Files,
     is_copy: bool,
     is_compacting: bool,
+    boot_id: String,
 }
 
 fn read_manifest(
@@ -285,6 +294,7 @@ fn read_manifest(
         files,
         is_copy,
         is_compacting: manifest.is_compacting,
+        boot_id: manifest.boot_id,
     }))
 }
 

@@ -55,13 +55,14 @@ fn send(node: &Arc<Router>, id: &str) -> oneshot::Receiver<BackendReceipt> {
 async fn rejects_messages_only_while_the_disk_is_stalled() {
     let mut config = Config::new(NodeId::new("n1").unwrap());
     let directory = TempDir::new();
-    (config.data_dir, config.sync) = (Some(directory.0.clone()), DiskSync::Always);
+    config.data_dir = Some(directory.0.clone());
     let (node, journal_writer) = open(new_router(&config), &config).unwrap();
     let journal_writer = journal_writer.unwrap();
-    let journal = Arc::clone(&journal_writer.journal);
-    // Holding this lock simulates a stalled disk.
+    let journal = Arc::clone(&journal_writer.handle.journal);
+    // Holding this lock simulates a disk whose syncs stall. The only replica must wait for them.
     let disk = Arc::clone(&journal_writer.disk);
     let stop = CancellationToken::new();
+    let appends = tokio::spawn(journal_writer.clone().append());
     let journal_writer = tokio::spawn(journal_writer.run(stop.clone()));
     bootstrap(&node);
     let ticking = Arc::clone(&node);
@@ -86,7 +87,7 @@ async fn rejects_messages_only_while_the_disk_is_stalled() {
     // A message sent before the node detects the stall waits. One sent afterward is rejected.
     let mut written_late = send(&node, "written late");
     let start = Instant::now();
-    while !journal.rejects() {
+    while !journal.has_failed() {
         assert!(
             start.elapsed() < 3 * SLOW_WRITE_TIMEOUT,
             "the node did not detect the stall"
@@ -116,6 +117,7 @@ async fn rejects_messages_only_while_the_disk_is_stalled() {
     stop.cancel();
     journal_writer.await.unwrap();
     ticks.abort();
+    appends.abort();
 }
 
 #[tokio::test]

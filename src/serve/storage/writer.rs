@@ -1,46 +1,40 @@
-//! The task that drives the [`Disk`]. It schedules writes, reports which changes are durable, and
-//! detects a failed or stalled disk.
+//! The two tasks that write the data directory. They report which changes are durable, and detect
+//! a failed or stalled disk.
 //!
-//! Every change to a replica is queued in the `Journal`, which counts them. The task repeats a
-//! *step*:
+//! Every change to a replica is queued in the `Journal`, which counts them. An operation is
+//! confirmed only once its changes have been written or synced.
 //!
-//! 1. Commit a batch of queued changes, on a blocking thread.
-//! 2. *Confirm* the count up to which changes are durable, which resumes the operations that were
-//!    waiting for them.
-//! 3. Advance the running compaction, if there is one.
+//! - [`JournalWriter::append`] writes the queued changes whenever an operation waits for that. All
+//!   changes that arrive during one write share the next.
+//! - [`JournalWriter::run`] drives the [`Disk`]. It repeats a *step*, which syncs the journal and
+//!   advances any compaction. Between steps, it sleeps until a sync is urgent or a tick finds work.
 //!
-//! Between steps, it sleeps until a change is urgent or a tick finds work.
-//!
-//! If a step fails, the task marks the disk as failed and retries periodically. In the meantime,
-//! unless the node has to reject messages, it *releases* the waiting operations: it reports their
-//! changes as written although they are only in memory. A repair writes them once the disk works
-//! again.
+//! Both do their I/O on blocking threads, so a disk that hangs stalls nothing else. If it fails,
+//! the node rejects writes, and `run` retries until a repair has written all replicas again.
 
 use std::io;
-use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use ringpost_base::util::lock::locked;
-use ringpost_chat::{Journal, JournalRecord};
+use ringpost_chat::JournalRecord;
 use ringpost_cluster::ring::PartitionId;
-use ringpost_common::config::DiskSync;
-use ringpost_engine::router::Router;
+use ringpost_engine::router::{JournalHandle, Router};
 use ringpost_map::Coverage;
 use ringpost_net::runtime::supervisor::propagate_panic;
-use tokio::sync::Notify;
-use tokio::time::{Instant, Interval, MissedTickBehavior, sleep, timeout};
+use ringpost_replication::Durability;
+use tokio::time::{Instant, Interval, MissedTickBehavior, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::disk::{Commit, Disk, Source};
+use super::tail::Tail;
 
 /// Delay between attempts to use a failed disk.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// A write that takes longer than this is treated as a disk failure until it completes.
 pub const SLOW_WRITE_TIMEOUT: Duration = Duration::from_secs(5);
-/// While the disk is down, operations waiting for it are released at this interval, and the node
-/// keeps serving from memory. This does not apply if the node is rejecting messages instead.
-const RELEASE_INTERVAL: Duration = Duration::from_millis(50);
+/// While the disk hangs, the size of the backlog is checked at this interval.
+const BACKLOG_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum time between steps on an idle node. Idle steps check for deleted files and start any
 /// compaction that is due.
 const IDLE_STEP_INTERVAL: Duration = Duration::from_secs(1);
@@ -60,11 +54,11 @@ impl Source for Router {
 }
 
 /// Writes all replica changes to disk until the node stops.
+#[derive(Clone)]
 pub struct JournalWriter {
     pub(super) router: Arc<Router>,
-    pub(super) journal: Arc<Journal>,
-    /// Notified when a change must be written immediately.
-    pub(super) urgent: Arc<Notify>,
+    pub(super) handle: JournalHandle,
+    pub(super) tail: Arc<Tail>,
     pub(super) disk: Arc<Mutex<Disk>>,
     /// How much of the previous process's data the directory contained at startup.
     pub coverage: Coverage,
@@ -76,29 +70,43 @@ pub struct JournalWriter {
 }
 
 impl JournalWriter {
-    /// Runs until `stop` is canceled, then writes the remaining changes and closes the files.
+    /// Hands changes to the kernel, and resumes the operations that wait for that. Never returns.
+    ///
+    /// Spawn this on the runtime that makes the changes. It then runs after the tasks that are
+    /// already due, so their changes share a write, and their acknowledgments share a packet.
+    pub async fn append(self) {
+        loop {
+            self.handle.urgent[Durability::Written].notified().await;
+            let written =
+                self.blocking(|writer| writer.tail.write(writer.router.wall_clock_at_zero()));
+            if let Err(error) = written.await {
+                self.report(&error);
+                self.handle.journal.request(Durability::Synced);
+            }
+            self.router.changes_written();
+            // The write may have left work for either task.
+            self.handle.wake_writer();
+        }
+    }
+
+    /// Syncs and compacts until `stop` is canceled, then writes the remaining changes and closes
+    /// the files.
     pub async fn run(self, stop: CancellationToken) {
-        let config = &self.router.config.node;
-        // Urgent changes are written immediately. Ticks write the rest, and start any compaction
-        // that is due.
-        let mut ticks = tokio::time::interval(match config.sync {
-            DiskSync::Always => IDLE_STEP_INTERVAL,
-            DiskSync::Within(time) => time,
-        });
+        // Urgent changes are synced immediately. Ticks sync the rest, and start any compaction that
+        // is due.
+        let mut ticks = tokio::time::interval(self.handle.journal.sync.interval());
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         while !stop.is_cancelled() {
             match self.step().await {
                 Ok(commit) if commit.has_more || commit.is_compaction_running => {}
                 Ok(_) => tokio::select! {
-                    () = self.urgent.notified() => {}
+                    () = self.handle.urgent[Durability::Synced].notified() => {}
                     () = self.wait_for_work(&mut ticks) => {}
                     () = stop.cancelled() => {}
                 },
                 Err(error) => {
                     self.report(&error);
-                    let _ = self
-                        .without_disk(timeout(RETRY_INTERVAL, stop.cancelled()))
-                        .await;
+                    let _ = timeout(RETRY_INTERVAL, stop.cancelled()).await;
                 }
             }
         }
@@ -120,8 +128,8 @@ impl JournalWriter {
         let due = Instant::now() + IDLE_STEP_INTERVAL.saturating_sub(ticks.period());
         loop {
             ticks.tick().await;
-            let journal = &self.journal;
-            if journal.count() > journal.written() || journal.has_failed() || Instant::now() >= due
+            let journal = &self.handle.journal;
+            if !journal.is_all(Durability::Synced) || journal.has_failed() || Instant::now() >= due
             {
                 return;
             }
@@ -130,18 +138,17 @@ impl JournalWriter {
 
     /// Marks the disk as failed, and logs and counts the error.
     pub(super) fn report(&self, error: &io::Error) {
-        self.journal.set_failed(true);
+        self.handle.journal.set_failed(true);
         tracing::error!(node = %self.router.me(), %error,
-            rejects_messages = self.journal.rejects(), "the data directory cannot be written");
+            "the data directory cannot be written; this node stores nothing until it recovers");
         self.router.counters().disk_errors.inc();
     }
 
     /// Commits a batch of pending changes, then runs one compaction step.
     async fn step(&self) -> io::Result<Commit> {
         let commit = self.with_disk(Disk::commit).await?;
-        match commit.written {
-            Some(count) => self.confirm(count),
-            None => self.release(),
+        if let Some(count) = commit.synced {
+            self.confirm(count);
         }
         if commit.is_compaction_running && self.with_disk(Disk::compact).await? {
             self.router.counters().disk_compactions.inc();
@@ -154,80 +161,63 @@ impl JournalWriter {
     async fn finish(&self) -> io::Result<()> {
         // Close the journal first. Otherwise, the replicas would record their own deletion when
         // they are dropped at exit.
-        self.journal.close();
+        self.handle.journal.close();
         loop {
             let commit = self.step().await?;
-            if commit.written.is_some() && !commit.has_more && !self.journal.is_suspended() {
+            if commit.synced.is_some() && !commit.has_more && !self.handle.journal.is_suspended() {
                 return self.with_disk(Disk::close).await;
             }
         }
     }
 
-    /// Reports that all changes up to `count` are durable, which resumes the operations waiting for
+    /// Reports that all changes up to `count` are synced, which resumes the operations waiting for
     /// them.
     fn confirm(&self, count: u64) {
-        // The failure is over only once the disk also has the changes that were released while it
-        // was down.
-        let has_caught_up = count >= self.journal.written() && !self.journal.is_suspended();
-        if self.journal.has_failed() && has_caught_up {
-            self.journal.set_failed(false);
+        if self.handle.journal.has_failed() && !self.handle.journal.is_suspended() {
+            self.handle.journal.set_failed(false);
             tracing::info!(node = %self.router.me(), "the data directory has recovered and contains all messages");
         }
-        self.set_written(count);
+        // Even without new changes, an owner may have started to wait for those synced earlier.
+        self.handle.journal.set_reached(Durability::Synced, count);
+        self.router.changes_written();
     }
 
-    /// Releases the operations waiting for a failed disk, if the node is allowed to continue from
-    /// memory.
-    fn release(&self) {
-        if self.journal.has_failed() && !self.journal.rejects() {
-            self.set_written(self.journal.count());
-        }
-    }
-
-    fn set_written(&self, count: u64) {
-        if count > self.journal.written() {
-            self.journal.set_written(count);
-            self.router.changes_written();
-        }
-    }
-
-    /// Awaits `end` while the disk is down, periodically releasing the operations that wait for the
-    /// disk.
-    async fn without_disk<T>(&self, end: impl Future<Output = T>) -> T {
-        let mut end = pin!(end);
-        loop {
-            if self.journal.is_behind() {
-                // A hung disk must not block senders forever.
-                self.journal.suspend();
-            }
-            self.release();
-            tokio::select! {
-                done = &mut end => return done,
-                () = sleep(RELEASE_INTERVAL) => {}
-            }
-        }
-    }
-
-    /// Runs `work` on a blocking thread. If it takes longer than [`SLOW_WRITE_TIMEOUT`], the disk
-    /// is reported as failed, but the call is still awaited.
+    /// Calls `work` with the disk on a blocking thread.
     async fn with_disk<T: Send + 'static>(
         &self,
         work: fn(&mut Disk, &Router) -> io::Result<T>,
     ) -> io::Result<T> {
-        let disk = Arc::clone(&self.disk);
-        let router = Arc::clone(&self.router);
-        let mut done = tokio::task::spawn_blocking(move || {
-            let mut disk = locked(&disk);
-            work(&mut disk, &router).inspect_err(|_| disk.fail())
-        });
-        let done = if let Ok(done) = timeout(SLOW_WRITE_TIMEOUT, &mut done).await {
-            done
-        } else {
+        self.blocking(move |writer| {
+            let mut disk = locked(&writer.disk);
+            work(&mut disk, &writer.router).inspect_err(|_| disk.fail())
+        })
+        .await
+    }
+
+    /// Runs `work` on a blocking thread. If it takes longer than [`SLOW_WRITE_TIMEOUT`], the disk
+    /// is reported as failed, but the call is still awaited.
+    async fn blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Self) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        // The clone keeps the directory locked, even if the node is dropped during the call.
+        let writer = self.clone();
+        let mut call = tokio::task::spawn_blocking(move || work(&writer));
+        let mut done = timeout(SLOW_WRITE_TIMEOUT, &mut call).await;
+        if done.is_err() {
             self.report(&io::Error::other(format!(
                 "the disk did not respond within {SLOW_WRITE_TIMEOUT:?}"
             )));
-            self.without_disk(done).await
-        };
-        propagate_panic(done).map_err(io::Error::other)?
+        }
+        loop {
+            if let Ok(done) = done {
+                return propagate_panic(done).map_err(io::Error::other)?;
+            }
+            if self.handle.journal.is_behind() {
+                // A hung disk must not fill the memory with changes.
+                self.handle.journal.suspend();
+            }
+            done = timeout(BACKLOG_INTERVAL, &mut call).await;
+        }
     }
 }

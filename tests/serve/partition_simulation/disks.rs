@@ -2,25 +2,45 @@
 //! restart.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use ringpost_cluster::ring::PartitionId;
+use ringpost_common::config::DiskSync;
 use ringpost_map::DirectoryToken;
 use ringpost_replication::{
-    Journal, MessageOf, Millis, Position, Process, RecordOf, Replay, ReplicaMessage,
+    Durability, Journal, MessageOf, Millis, Offset, Position, Process, RecordOf, Replay,
+    ReplicaMessage,
 };
 
 use crate::node::{Input, Node, PARTITIONS};
-use crate::workload::Workload;
+use crate::workload::{EnvironmentOf, Workload};
 use crate::world::{Event, World};
+
+/// The longest that a change stays unsynced if nothing waits for it.
+const SYNC_INTERVAL_MS: Millis = 300;
 
 /// Where the nodes in a run store their replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Storage {
     Memory,
-    /// On disk, with writes flushed in the background.
+    /// On disk, with `--sync auto`.
+    Auto,
+    /// On disk, with a `--sync` interval.
     Timed,
     /// On disk, with `--sync always`.
     Strict,
+}
+
+impl Storage {
+    /// Returns `--sync`, or `None` without a disk.
+    pub fn sync(self) -> Option<DiskSync> {
+        match self {
+            Self::Memory => None,
+            Self::Auto => Some(DiskSync::Auto),
+            Self::Timed => Some(DiskSync::Within(Duration::from_millis(SYNC_INTERVAL_MS))),
+            Self::Strict => Some(DiskSync::Always),
+        }
+    }
 }
 
 /// How a process stops, and what happens to its data directory.
@@ -28,7 +48,10 @@ pub enum Storage {
 pub enum StopMode {
     /// All changes are written before the process exits.
     Clean,
-    /// The latest changes may be lost. The directory stays intact only under `--sync always`.
+    /// The process is killed. Its unwritten changes are lost, and the directory stays intact.
+    Kill,
+    /// The machine loses power. Unsynced changes may be lost, so the directory stays intact only
+    /// under `--sync always`.
     Crash,
     /// The journal is truncated at a random point.
     Damage,
@@ -41,7 +64,7 @@ pub enum StopMode {
 /// An action that is deferred until a disk write completes.
 pub enum DiskStep<W: Workload> {
     Ack(Process, MessageOf<W::State>),
-    Own(Position),
+    Own(Position, Durability),
     /// The reply to a node, possibly this one, that asked for an operation to be flushed.
     Flushed(Process, MessageOf<W::State>),
 }
@@ -51,6 +74,8 @@ pub struct Disk<W: Workload> {
     /// Identifies the directory, and with it the voter.
     pub number: u64,
     records: Vec<RecordOf<W::State>>,
+    /// The number of `records` that survive a power failure.
+    synced: usize,
     /// Tokens of the processes whose data is intact on this machine. On a diskless machine, this is
     /// only the running process.
     pub tokens: Vec<DirectoryToken>,
@@ -65,6 +90,7 @@ impl<W: Workload> Default for Disk<W> {
         Self {
             number: 0,
             records: Vec::new(),
+            synced: 0,
             tokens: Vec::new(),
             backup: Vec::new(),
             unmounted: None,
@@ -78,8 +104,8 @@ impl<W: Workload> Disk<W> {
     }
 
     /// Replays the directory's replicas into a new process.
-    pub fn load(&mut self, node: &mut Node<W>, now: Millis, is_strict: bool) {
-        let journal = Arc::new(Journal::new(is_strict));
+    pub fn load(&mut self, node: &mut Node<W>, now: Millis, sync: DiskSync) {
+        let journal = Arc::new(Journal::new(sync));
         let mut replay = Replay::new(&journal, &node.environment, 0);
         self.records
             .drain(..)
@@ -100,11 +126,53 @@ impl<W: Workload> Disk<W> {
             .iter()
             .flat_map(|slot| slot.state.checkpoint(now, 0, PART_BYTES));
         self.records = parts.collect();
+        self.synced = self.records.len();
+    }
+
+    /// Returns the end of the furthest replica that a restart would find after the process was
+    /// killed or, at the level of a sync, after a power failure.
+    fn surviving_end(&self, partition: PartitionId, level: Durability) -> Offset {
+        let count = match level {
+            Durability::Written => self.records.len(),
+            Durability::Synced => self.synced,
+        };
+        let journal = Arc::new(Journal::<W::State>::new(DiskSync::Auto));
+        let mut replay = Replay::new(&journal, &EnvironmentOf::<W>::default(), 0);
+        let records = self.records[..count].iter();
+        let records = records.filter(|record| record.partition == partition);
+        records.for_each(|record| replay.apply(record.clone()));
+        let replicas = replay.finish().into_values().flatten();
+        replicas.map(|replica| replica.end()).max().unwrap_or(0)
     }
 }
 
 impl<W: Workload> World<W> {
-    /// Runs `step`, deferring it until all current changes are on disk if `must_wait` is set.
+    /// Checks that an owner's own disk has what it has just committed: the kernel in any case, and
+    /// the disk itself if `--sync` promises that. `check_listed` checks the followers' disks when
+    /// their nodes restart.
+    pub fn check_durable(&self, machine: usize, partition: PartitionId, committed: Offset) {
+        let is_alone = self
+            .cluster
+            .node(machine)
+            .of(partition)
+            .entry()
+            .listed
+            .len()
+            == 1;
+        let level = match self.setup.storage {
+            Storage::Memory => return,
+            Storage::Strict => Durability::Synced,
+            Storage::Auto if is_alone => Durability::Synced,
+            Storage::Auto | Storage::Timed => Durability::Written,
+        };
+        let end = self.disks[machine].surviving_end(partition, level);
+        assert!(
+            end >= committed,
+            "n{machine} committed {committed} in {partition:?}, but only {end} is {level:?}"
+        );
+    }
+
+    /// Runs `step` once all current changes have reached `level`.
     ///
     /// Steps run in order, so a step is also deferred if an earlier one is still waiting.
     pub fn await_disk(
@@ -112,65 +180,62 @@ impl<W: Workload> World<W> {
         machine: usize,
         partition: PartitionId,
         step: DiskStep<W>,
-        must_wait: bool,
+        level: Durability,
     ) {
         let node = self.cluster.node_mut(machine);
-        let has_unwritten = node
-            .journal
-            .iter()
-            .any(|journal| journal.count() > journal.written());
-        if (must_wait && has_unwritten) || !node.awaiting_disk.is_empty() {
-            node.awaiting_disk.push((partition, step));
+        let must_wait = node.journal.iter().any(|journal| !journal.is_all(level));
+        if must_wait || !node.awaiting_disk.is_empty() {
+            node.awaiting_disk.push((partition, step, level));
         } else {
             self.run_disk_step(machine, partition, step);
         }
     }
 
-    /// Starts a write if there are unwritten changes and no write is in progress.
+    /// Starts a write if there are unsynced changes and no write is in progress.
     pub fn start_write(&mut self, machine: usize) {
         let node = self.cluster.node_mut(machine);
-        let has_unwritten = node
-            .journal
-            .iter()
-            .any(|journal| journal.count() > journal.written());
-        if !has_unwritten || std::mem::replace(&mut node.is_writing, true) {
+        let is_synced = |journal: &Arc<Journal<W::State>>| journal.is_all(Durability::Synced);
+        if node.journal.iter().all(is_synced) || std::mem::replace(&mut node.is_writing, true) {
             return;
         }
         let process = node.process;
-        let longest = match self.setup.storage {
-            _ if self.has_faults && self.rng.one_in(200) => 4000,
-            Storage::Timed => 300,
-            _ => 20,
-        };
-        let delay = self.rng.below(longest);
+        let is_slow = self.has_faults && self.rng.one_in(200);
+        let delay = self.rng.below(if is_slow { 4000 } else { 20 });
         self.after(delay, Event::Input(process, Input::Written));
     }
 
-    /// Completes a write and runs the steps that were waiting for it.
+    /// Completes a write, syncs if that is due, and runs the steps that were waiting.
     pub fn finish_write(&mut self, machine: usize) {
         let now = self.cluster.now;
         let node = self.cluster.node_mut(machine);
         let disk = &mut self.disks[machine];
         let journal = node.journal.as_ref().expect("the node has a disk");
         let taken = journal.take(usize::MAX, 0);
-        journal.set_written(taken.count);
+        journal.set_reached(Durability::Written, taken.count);
         disk.records.extend(taken.records);
-        if self.rng.one_in(40) {
-            disk.write_checkpoints(node, now);
+        let mut levels = node.awaiting_disk.iter().map(|(.., level)| *level);
+        if levels.any(|level| level == Durability::Synced) || now >= node.sync_due_ms {
+            journal.set_reached(Durability::Synced, taken.count);
+            disk.synced = disk.records.len();
+            if self.rng.one_in(40) {
+                disk.write_checkpoints(node, now);
+            }
+            node.sync_due_ms = now + SYNC_INTERVAL_MS;
         }
         node.is_writing = false;
-        for (partition, step) in std::mem::take(&mut node.awaiting_disk) {
+        for (partition, step, _) in std::mem::take(&mut node.awaiting_disk) {
             self.run_disk_step(machine, partition, step);
         }
+        self.start_write(machine);
     }
 
     fn run_disk_step(&mut self, machine: usize, partition: PartitionId, step: DiskStep<W>) {
         let me = self.cluster.node(machine).process;
         match step {
             DiskStep::Ack(to, ack) => self.transmit(machine, to, partition, ack),
-            DiskStep::Own(position) => {
+            DiskStep::Own(position, level) => {
                 self.step(machine, partition, |state, step| {
-                    state.written(step, position);
+                    state.written(step, position, level);
                 });
             }
             DiskStep::Flushed(to, response) => {
@@ -199,9 +264,15 @@ impl<W: Workload> World<W> {
         };
         disk.records.extend(journal.take(bytes, 0).records);
         match stop_mode {
-            StopMode::Clean => return,
-            StopMode::Crash if journal.is_strict => return,
-            StopMode::Crash => {}
+            StopMode::Clean | StopMode::Kill => return,
+            StopMode::Crash => {
+                let unsynced = disk.records.len() - disk.synced;
+                let survivors = self.rng.index(2) * self.rng.index(unsynced + 1);
+                disk.records.truncate(disk.synced + survivors);
+                if journal.sync == DiskSync::Always {
+                    return;
+                }
+            }
             StopMode::Damage => disk
                 .records
                 .truncate(self.rng.index(disk.records.len() + 1)),

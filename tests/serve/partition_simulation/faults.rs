@@ -32,8 +32,9 @@ pub fn run<W: Workload>(seed: u64, is_traced: bool) -> BTreeMap<&'static str, u6
         min_replicas: rng.choose(&[auto, auto, auto, one, MinReplicas::Fixed(copies_max)]),
         storage: rng.choose(&[
             Storage::Memory,
+            Storage::Auto,
+            Storage::Auto,
             Storage::Timed,
-            Storage::Strict,
             Storage::Strict,
         ]),
         latency_ms: rng.choose(&[2, 20, 150]),
@@ -81,8 +82,9 @@ impl<W: Workload> World<W> {
         match self.rng.below(28) {
             0..8 => self.fail_node(one),
             8 if self.rng.one_in(2) => {
-                self.log(|| "the POWER fails".to_owned());
-                all.for_each(|machine| self.restart(machine, StopMode::Crash));
+                let stop_mode = self.rng.choose(&[StopMode::Kill, StopMode::Crash]);
+                self.log(|| format!("ALL nodes stop: {stop_mode:?}"));
+                all.for_each(|machine| self.restart(machine, stop_mode));
             }
             8 | 9 => {
                 self.fail_node(one);
@@ -150,7 +152,8 @@ impl<W: Workload> World<W> {
     pub fn fail_node(&mut self, machine: usize) {
         let time = self.duration();
         match self.rng.below(18) {
-            0..6 => self.restart(machine, StopMode::Crash),
+            0..3 => self.restart(machine, StopMode::Kill),
+            3..6 => self.restart(machine, StopMode::Crash),
             6 => self.restart(machine, StopMode::Clean),
             7 => self.restart(machine, StopMode::Damage),
             8 => self.restart(machine, StopMode::Wipe),

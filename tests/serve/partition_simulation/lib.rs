@@ -12,6 +12,8 @@
 //! - All owners commit a single sequence of operations, and all readers see messages in that order.
 //! - Every listed replica holds all committed operations, and no two listed replicas conflict.
 //! - A receipt is sent only for a committed message, and counts only replicas that hold it.
+//! - An owner commits only what survives the death of its process and, if it is the only replica, a
+//!   power failure. A killed process returns with every operation that it acknowledged.
 //! - Confirmed reads and definitive errors are never stale.
 //! - `recovered:true` means that the reader missed no message.
 //!

@@ -10,8 +10,8 @@ use ringpost_cluster::ring::{PartitionId, Partitions, Seed};
 use ringpost_map::advertised::{Intent, Storage};
 use ringpost_map::{DirectoryId, Incarnation, MapState};
 use ringpost_replication::{
-    ChunkPriority, IncarnationStatus, Journal, Members, MessageOf, Millis, Offset, Partition,
-    Process, Transfers,
+    ChunkPriority, Durability, IncarnationStatus, Journal, Members, MessageOf, Millis, Offset,
+    Partition, Process, Transfers,
 };
 
 use crate::clients::{Request, RequestId};
@@ -224,9 +224,11 @@ pub struct Node<W: Workload> {
     pub environment: EnvironmentOf<W>,
     pub transfers: Transfers,
     pub journal: Option<Arc<Journal<W::State>>>,
-    /// Steps waiting for the next disk write.
-    pub awaiting_disk: Vec<(PartitionId, DiskStep<W>)>,
+    /// Steps waiting for the next disk write, each with the level that it needs.
+    pub awaiting_disk: Vec<(PartitionId, DiskStep<W>, Durability)>,
     pub is_writing: bool,
+    /// The first write after this time is synced even if nothing waits for that.
+    pub sync_due_ms: Millis,
     /// Inputs that arrived while the process was paused.
     pub inbox: VecDeque<Input<W>>,
     pub paused_until: Millis,
@@ -275,6 +277,7 @@ impl<W: Workload> Node<W> {
             journal: None,
             awaiting_disk: Vec::new(),
             is_writing: false,
+            sync_due_ms: now,
             inbox: VecDeque::new(),
             paused_until: 0,
             phase: Phase::Running,

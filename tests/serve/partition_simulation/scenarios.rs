@@ -555,6 +555,35 @@ pub fn power_cut_under_sync_always_loses_nothing<W: Workload>() {
     assert_eq!(world.finish(), (vec![1, 2], false));
 }
 
+pub fn killing_every_process_loses_nothing<W: Workload>() {
+    for storage in [Storage::Auto, Storage::Timed] {
+        let (mut world, [owner, ..]) = cluster::<W, 3>(2, storage);
+        (2..5).for_each(|id| _ = world.store_at(owner, id));
+        (0..3).for_each(|machine| world.stop(machine, StopMode::Kill));
+        assert_eq!(world.finish(), (vec![1, 2, 3, 4], false));
+    }
+}
+
+pub fn write_with_one_replica_survives_a_power_cut<W: Workload>() {
+    let (mut world, [owner, ..]) = cluster::<W, 3>(1, Storage::Auto);
+    (2..5).for_each(|id| _ = world.store_at(owner, id));
+    world.stop(owner, StopMode::Crash);
+    assert_eq!(world.finish().0, [1, 2, 3, 4]);
+}
+
+pub fn write_in_flight_is_synced_if_its_owner_becomes_the_only_replica<W: Workload>() {
+    let (mut world, [owner, replica, third]) = cluster::<W, 3>(2, Storage::Auto);
+    world.setup.min_replicas = MinReplicas::Fixed(1);
+    world.setup.replicas = 3;
+    world.settle();
+    world.cluster.node_mut(owner).sync_due_ms = FOREVER;
+    world.mute(owner, replica, 20_000);
+    world.mute(owner, third, 20_000);
+    assert_eq!(world.store_at(owner, 2), 1);
+    world.stop(owner, StopMode::Crash);
+    assert_eq!(world.finish().0, [1, 2]);
+}
+
 pub fn restarted_node_fetches_only_missed_operations<W: Workload>() {
     for place in 0..2 {
         let (mut world, order) = cluster::<W, 3>(2, Storage::Timed);
@@ -657,6 +686,9 @@ macro_rules! scenario_tests {
             owner_proposes_again_after_a_rejection
             flushed_write_survives_a_power_cut
             power_cut_under_sync_always_loses_nothing
+            killing_every_process_loses_nothing
+            write_with_one_replica_survives_a_power_cut
+            write_in_flight_is_synced_if_its_owner_becomes_the_only_replica
             restarted_node_fetches_only_missed_operations
             rolled_back_node_fetches_only_missing_messages
             repair_delay_depends_on_whether_the_absent_node_has_a_disk

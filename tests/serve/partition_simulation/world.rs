@@ -9,7 +9,9 @@ use ringpost_base::id::Generation;
 use ringpost_cluster::ring::PartitionId;
 use ringpost_common::config::MinReplicas;
 use ringpost_map::{EntryChange, EntryChanges, Record};
-use ringpost_replication::{MessageOf, Millis, Output, Partition, Process, ReplicaMessage, Step};
+use ringpost_replication::{
+    Durability, MessageOf, Millis, Output, Partition, Process, ReplicaMessage, Step,
+};
 
 use crate::clients::{Reader, RequestId, Response, Sender, Waiter};
 use crate::cluster::Cluster;
@@ -243,8 +245,8 @@ impl<W: Workload> World<W> {
         let mut node = Node::new(machine, now);
         node.clock_ahead = self.rng.below(1000);
         let has_disk = self.setup.storage != Storage::Memory;
-        if has_disk {
-            disk.load(&mut node, now, self.setup.storage == Storage::Strict);
+        if let Some(sync) = self.setup.storage.sync() {
+            disk.load(&mut node, now, sync);
         }
         let directory = has_disk.then_some(disk.number.wrapping_add(machine as u64));
         let mut registration = registration(&node.id, Generation(now), directory);
@@ -614,6 +616,9 @@ impl<W: Workload> World<W> {
             .filter(|_| served(&slot.state) != before)
         {
             self.ledgers[partition.get()].commit(node.map_state.map.stamp, replica, committed);
+            if before.is_none_or(|before| before.offset < committed) {
+                self.check_durable(machine, partition, committed);
+            }
         }
         self.check_listed(partition);
         for output in outputs {
@@ -637,11 +642,14 @@ impl<W: Workload> World<W> {
                 message,
                 completes_backfill,
             } => {
-                let must_wait = completes_backfill || self.setup.storage == Storage::Strict;
-                self.await_disk(machine, partition, DiskStep::Ack(to, message), must_wait);
+                let level = match self.setup.storage.sync() {
+                    Some(sync) if !completes_backfill => Durability::required(sync, false),
+                    _ => Durability::Synced,
+                };
+                self.await_disk(machine, partition, DiskStep::Ack(to, message), level);
             }
-            Output::AwaitDisk(position) => {
-                self.await_disk(machine, partition, DiskStep::Own(position), true);
+            Output::AwaitDisk(position, level) => {
+                self.await_disk(machine, partition, DiskStep::Own(position, level), level);
             }
             Output::Flush {
                 to,
@@ -653,7 +661,7 @@ impl<W: Workload> World<W> {
                     machine,
                     partition,
                     DiskStep::Flushed(to.unwrap_or(me), response),
-                    true,
+                    Durability::Synced,
                 );
             }
             Output::Propose(change) => {

@@ -1,22 +1,26 @@
-//! Simulated data directories, which always run with `--sync always`, and cluster-wide power cuts.
+//! Simulated data directories, and what they keep when a process dies or its machine loses power.
 
 use std::sync::Arc;
 
 use rand::RngExt as _;
+use ringpost::config::DiskSync;
 use ringpost_chat::{Journal, JournalRecord};
 use ringpost_engine::router::{JournalHandle, Router};
 use ringpost_map::DirectoryToken;
+use ringpost_replication::Durability;
 
 use super::scenario::{DiskFate, MS, SECOND};
 use super::world::{Event, Pid, World};
 
-/// Maximum time for a machine to restart after a power cut.
-const POWER_CUT_MAX: u64 = 2 * SECOND;
+/// Maximum time for a node to restart after all were killed.
+const RESTART_MAX: u64 = 2 * SECOND;
 
 /// A machine's persistent state.
 #[derive(Default)]
 pub struct Disk {
     records: Vec<JournalRecord>,
+    /// The number of `records` that survive a power failure.
+    synced: usize,
     /// The directory tokens of the last process. Empty unless the directory is intact.
     pub tokens: Vec<DirectoryToken>,
     /// Number of times that the directory was lost or restored.
@@ -26,8 +30,9 @@ pub struct Disk {
 impl Disk {
     /// Replays the disk into a new router and attaches a journal. Also returns whether the disk
     /// held any replicas.
-    pub fn open(&self, router: Router) -> (Router, Arc<Journal>, bool) {
-        let journal = Arc::new(Journal::new(true));
+    pub fn open(&mut self, router: Router, sync: DiskSync) -> (Router, Arc<Journal>, bool) {
+        self.synced = self.records.len();
+        let journal = Arc::new(Journal::new(sync));
         let mut replay = router.replay(&journal);
         for record in &self.records {
             replay.apply(record.clone());
@@ -40,12 +45,12 @@ impl Disk {
 }
 
 impl World {
-    /// Schedules a write if the journal has unwritten changes. They are lost if the node stops
-    /// before the write.
+    /// Schedules a write if the journal has unsynced changes. Unwritten ones are lost if the node
+    /// stops before the write.
     pub fn begin_sync(&mut self, pid: Pid) {
-        let has_unwritten = |journal: &Arc<Journal>| journal.count() > journal.written();
+        let has_unsynced = |journal: &Arc<Journal>| !journal.is_all(Durability::Synced);
         if let Some(process) = self.process_mut(pid)
-            && process.journal.as_ref().is_some_and(has_unwritten)
+            && process.journal.as_ref().is_some_and(has_unsynced)
             && !std::mem::replace(&mut process.is_syncing, true)
         {
             let after = self.rng.random_range(100..8 * MS);
@@ -53,7 +58,8 @@ impl World {
         }
     }
 
-    /// Writes all of a node's pending changes to its disk.
+    /// Writes all of a node's pending changes, and sometimes syncs them. Whatever does not wait
+    /// for a sync is thus confirmed well before it.
     pub fn sync(&mut self, pid: Pid) {
         let machine = &mut self.machines[pid.machine];
         let Some(process) = &mut machine.process else {
@@ -63,7 +69,11 @@ impl World {
         if let Some(journal) = &process.journal {
             let taken = journal.take(usize::MAX, process.router.wall_clock_at_zero());
             machine.disk.records.extend(taken.records);
-            journal.set_written(taken.count);
+            journal.set_reached(Durability::Written, taken.count);
+            if journal.sync == DiskSync::Always || self.rng.random_ratio(1, 4) {
+                machine.disk.synced = machine.disk.records.len();
+                journal.set_reached(Durability::Synced, taken.count);
+            }
             process.router.changes_written();
             self.touch(pid);
         }
@@ -82,11 +92,26 @@ impl World {
         disk.number += 1;
     }
 
-    /// Kills all nodes simultaneously, whatever they are doing. This must not lose any data.
-    pub fn cut_power(&mut self) {
-        self.trace.log(format_args!("== all machines lose power"));
+    /// Returns whether a power failure can cost a node writes that it has acknowledged.
+    pub fn has_unsynced_acks(&self) -> bool {
+        self.scenario.has_disks && self.scenario.sync != DiskSync::Always
+    }
+
+    /// Drops the unsynced records of a machine that has lost power.
+    pub fn lose_power(&mut self, machine: usize) {
+        if self.has_unsynced_acks() {
+            let disk = &mut self.machines[machine].disk;
+            disk.records.truncate(disk.synced);
+            disk.tokens.clear();
+        }
+    }
+
+    /// Kills all nodes simultaneously, whatever they are doing. This must not lose any data. Under
+    /// `--sync always`, the same goes for a power cut, because every write is synced.
+    pub fn kill_all(&mut self) {
+        self.trace.log(format_args!("== all nodes are killed"));
         for pid in self.pids() {
-            let restart = self.rng.random_range(0..POWER_CUT_MAX);
+            let restart = self.rng.random_range(0..RESTART_MAX);
             self.kill(pid, true, Some(restart));
         }
     }

@@ -72,7 +72,7 @@ impl World {
                 hit.retain(|pid| pid.machine % self.scenario.zones == zone);
                 self.crash(fault, &hit, true, DiskFate::Intact, Some(restart));
             }
-            Fault::PowerCut => self.cut_power(),
+            Fault::KillAll => self.kill_all(),
             Fault::Removal => self.begin_removal(),
             Fault::FalseDown { machine } => self.report_false_down(machine),
             Fault::Start { machine } => self.start(machine),
@@ -129,13 +129,18 @@ impl World {
         if hit.is_empty() || !self.may_lose(hit) {
             return;
         }
-        let loses_data = !self.scenario.has_disks || disk != DiskFate::Intact;
+        let loses_data = !self.scenario.has_disks
+            || disk != DiskFate::Intact
+            || (silent && self.has_unsynced_acks());
         if self.scenario.lossless && !self.survives_without(hit, loses_data) {
             return self.after(250 * MS, Event::Fault(fault));
         }
         self.trace.log(format_args!("== {fault}"));
         for &pid in hit {
             self.kill(pid, silent, restart);
+            if silent {
+                self.lose_power(pid.machine);
+            }
             self.change_disk(pid.machine, disk);
         }
     }

@@ -192,7 +192,7 @@ impl World {
             .then_some(machine.disk.number << 8 | number as u64);
         let mut registration = registration(&node_id(number), Generation(me.generation), directory);
         if self.scenario.has_disks {
-            let opened = machine.disk.open(router);
+            let opened = machine.disk.open(router, self.scenario.sync);
             (router, journal, registration.had_replicas) = (opened.0, Some(opened.1), opened.2);
             registration.inherited = std::mem::take(&mut machine.disk.tokens);
             machine.disk.tokens = registration.tokens();

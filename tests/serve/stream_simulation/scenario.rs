@@ -6,7 +6,7 @@ use std::fmt;
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
-use ringpost::config::MinReplicas;
+use ringpost::config::{DiskSync, MinReplicas};
 use ringpost_cluster::ring::Partitions;
 
 use super::ledger::Target;
@@ -41,8 +41,8 @@ pub enum Fault {
     CoordinatorCrash { is_deciding: bool, restart: u64 },
     /// Every node in a zone loses power, and restarts after a delay.
     ZoneFails { zone: usize, restart: u64 },
-    /// Every machine loses power and restarts.
-    PowerCut,
+    /// Every node is killed and restarts.
+    KillAll,
     /// A backend removes messages.
     Removal,
     /// A node's process is paused for a while.
@@ -100,7 +100,7 @@ impl fmt::Display for Fault {
             Self::ZoneFails { zone, restart } => {
                 write!(f, "zone {zone} fails for {} ms", restart / MS)
             }
-            Self::PowerCut => f.write_str("all machines lose power"),
+            Self::KillAll => f.write_str("all nodes are killed"),
             Self::Removal => f.write_str("a backend removes messages"),
             Self::Pause { machine, time } => write!(f, "m{machine} pauses for {} ms", time / MS),
             Self::Break { from, to } => write!(f, "the stream from m{from} to m{to} breaks"),
@@ -150,7 +150,7 @@ impl Fault {
             Self::Crash { .. }
             | Self::CoordinatorCrash { .. }
             | Self::ZoneFails { .. }
-            | Self::PowerCut
+            | Self::KillAll
             | Self::Removal
             | Self::Break { .. }
             | Self::FalseDown { .. }
@@ -196,6 +196,8 @@ pub struct Scenario {
     pub is_dense: bool,
     /// Whether nodes have data directories.
     pub has_disks: bool,
+    /// `--sync`, if they do.
+    pub sync: DiskSync,
     /// Whether nodes are configured with a webhook and an archive.
     pub has_feed: bool,
     /// Whether failovers of the archive's database lose transactions.
@@ -285,8 +287,8 @@ impl fmt::Display for Scenario {
         write!(
             f,
             "{} nodes, {} replicas, min-replicas {:?}, {} zones, {} users, inboxes of {}, \
-             {} rooms and {} conversations of {}, disks: {}, lossless: {}, unreliable log: {}, \
-             max-absence: {:?}, repair-after: {}, {} bytes of memory, \
+             {} rooms and {} conversations of {}, disks: {}, sync: {:?}, lossless: {}, \
+             unreliable log: {}, max-absence: {:?}, repair-after: {}, {} bytes of memory, \
              one in {} bodies of {} bytes, {} bytes per second",
             self.nodes,
             self.replicas,
@@ -298,6 +300,7 @@ impl fmt::Display for Scenario {
             self.conversations,
             self.room_max,
             self.has_disks,
+            self.sync,
             self.lossless,
             self.has_unreliable_log,
             self.max_absence,
@@ -351,6 +354,11 @@ impl Scenario {
             conversations: 0,
             is_dense,
             has_disks: rng.random_bool(0.4),
+            sync: if rng.random_bool(0.7) {
+                DiskSync::Auto
+            } else {
+                DiskSync::Always
+            },
             has_feed: false,
             has_rollbacks: false,
             passivate_after: None,
@@ -447,7 +455,7 @@ impl Scenario {
         if self.has_disks {
             for _ in 0..rng.random_range(0..=2) {
                 let at = rng.random_range(3 * SECOND..self.end - 4 * SECOND);
-                self.faults.push((at, Fault::PowerCut));
+                self.faults.push((at, Fault::KillAll));
             }
         }
         if rng.random_bool(0.4) {

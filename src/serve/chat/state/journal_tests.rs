@@ -2,6 +2,7 @@
 
 use proptest::prelude::*;
 use ringpost_cluster::ring::PartitionId;
+use ringpost_common::config::DiskSync;
 use ringpost_common::id::UserId;
 use ringpost_replication::{Chunk as _, Operation as _, Replay, ReplicaExtent, RetainedOperation};
 
@@ -70,7 +71,7 @@ fn state(replica: &Replica) -> Contents {
 }
 
 fn restore(records: impl IntoIterator<Item = JournalRecord>) -> Option<Replica> {
-    let mut replay = Replay::new(&Arc::new(Journal::new(false)), &Arc::default(), 0);
+    let mut replay = Replay::new(&Arc::new(Journal::new(DiskSync::Auto)), &Arc::default(), 0);
     records.into_iter().for_each(|record| replay.apply(record));
     replay.finish().remove(&PARTITION)?.pop()
 }
@@ -109,7 +110,7 @@ fn fill(replica: &mut Replica, until: impl Fn() -> bool) {
 
 #[test]
 fn slow_writer_throttles_only_the_flooding_sender() {
-    let journal = Arc::new(Journal::new(false));
+    let journal = Arc::new(Journal::new(DiskSync::Auto));
     let mut replica = opened(&journal);
     let large = message("loud", 0, 65_536);
     let small = message("quiet", 0, 100);
@@ -121,10 +122,10 @@ fn slow_writer_throttles_only_the_flooding_sender() {
     assert!((0..50).all(|_| admits(&journal, &small)));
     journal.take(1, 0);
     assert!(journal.is_behind() && admits(&journal, &large));
-    assert!(!journal.delays_transfers() && !journal.delays_acks());
+    assert!(!journal.delays_transfers());
 
     fill(&mut replica, || journal.is_full());
-    assert!(journal.delays_acks() && !admits(&journal, &small));
+    assert!(!admits(&journal, &small));
     let all = journal.take(usize::MAX, 0);
     assert_eq!((all.count, all.has_more), (journal.count(), false));
     assert!(!journal.is_behind() && admits(&journal, &large));
@@ -132,9 +133,12 @@ fn slow_writer_throttles_only_the_flooding_sender() {
 
 #[test]
 fn transfers_get_a_quota_per_write_until_the_journal_is_full() {
-    let journal = Arc::new(Journal::new(false));
+    let journal = Arc::new(Journal::new(DiskSync::Auto));
     let mut replica = opened(&journal);
-    fill(&mut replica, || journal.delays_acks());
+    journal.count_chunk(TRANSFER_BYTES);
+    fill(&mut replica, || journal.delays_transfers());
+    (0..10).for_each(|_| append(&mut replica, 0, 60_000));
+    journal.take(1, 0);
     for _ in 0..3 {
         assert!(!journal.delays_transfers());
         journal.count_chunk(TRANSFER_BYTES);
@@ -147,7 +151,7 @@ fn transfers_get_a_quota_per_write_until_the_journal_is_full() {
 
 #[test]
 fn dropped_changes_never_count_as_written() {
-    let journal = Arc::new(Journal::new(true));
+    let journal = Arc::new(Journal::new(DiskSync::Always));
     let mut replica = opened(&journal);
     let before = journal.take(usize::MAX, 0).count;
     journal.take_changed();
@@ -166,7 +170,7 @@ fn dropped_changes_never_count_as_written() {
 
 #[test]
 fn checkpoint_splits_a_large_stream_and_preserves_its_memory_usage() {
-    let journal = Arc::new(Journal::new(false));
+    let journal = Arc::new(Journal::new(DiskSync::Auto));
     let mut replica = opened(&journal);
     (0..2000).for_each(|_| append(&mut replica, 0, 100));
     replica.commit(replica.end());
@@ -189,10 +193,10 @@ fn checkpoint_splits_a_large_stream_and_preserves_its_memory_usage() {
 
 #[test]
 fn does_not_restore_a_partially_written_replica() {
-    let mut replica = opened(&Arc::new(Journal::new(false)));
+    let mut replica = opened(&Arc::new(Journal::new(DiskSync::Auto)));
     (0..20).for_each(|to| append(&mut replica, to, 60_000));
     replica.commit(replica.end());
-    let journal = Arc::new(Journal::new(false));
+    let journal = Arc::new(Journal::new(DiskSync::Auto));
     replica.record(100, &journal, PARTITION);
     let mut records = Vec::new();
     loop {
@@ -213,11 +217,11 @@ fn retained(replica: &Replica) -> Vec<RetainedOperation<Operation>> {
 
 #[test]
 fn replay_retains_the_same_operations_with_or_without_a_checkpoint() {
-    let mut owner = opened(&Arc::new(Journal::new(false)));
+    let mut owner = opened(&Arc::new(Journal::new(DiskSync::Auto)));
     (0..3).for_each(|to| append(&mut owner, to, 1));
     for (has_gap, retained_from) in [(false, 7), (true, 3)] {
         for checkpoint_after in [None, Some(5), Some(9)] {
-            let journal = Arc::new(Journal::new(false));
+            let journal = Arc::new(Journal::new(DiskSync::Auto));
             let mut replica = Replica::new(&Arc::default());
             replica.record(0, &journal, PARTITION);
             if has_gap {
@@ -254,7 +258,7 @@ fn replay_retains_the_same_operations_with_or_without_a_checkpoint() {
 
 #[test]
 fn replay_loses_a_commit_with_no_later_operation() {
-    let journal = Arc::new(Journal::new(false));
+    let journal = Arc::new(Journal::new(DiskSync::Auto));
     let mut replica = opened(&journal);
     append(&mut replica, 0, 1);
     replica.commit(1);
@@ -268,7 +272,7 @@ proptest! {
         steps in prop::collection::vec((0..10_u8, 0..4_u64), 1..60),
         missing in prop::collection::vec(any::<prop::sample::Index>(), 0..3),
     ) {
-        let journal = Arc::new(Journal::new(false));
+        let journal = Arc::new(Journal::new(DiskSync::Auto));
         let mut replica = opened(&journal);
         let mut states = vec![state(&replica)];
         let mut parts = Vec::new();

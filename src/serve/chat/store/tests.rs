@@ -13,13 +13,14 @@ use ringpost_base::id::{Generation, NodeId};
 use ringpost_cluster::ring::view::MemberState::Alive;
 use ringpost_cluster::ring::view::{Member, MemberState, View};
 use ringpost_cluster::ring::{Partitions, Seed};
-use ringpost_common::config::{MinReplicas, Quotas};
+use ringpost_common::config::{DiskSync, MinReplicas, Quotas};
 use ringpost_common::id::{RoomName, UserId};
 use ringpost_common::metrics::counters::Counters;
 use ringpost_map::advertised::Storage;
 use ringpost_map::{PartitionMap, fixture};
 use ringpost_replication::{
-    Effect, FencingToken, Follow, IfBehind, LocalDisk, Owners, Placement, StateMachine as _,
+    Durability, Effect, FencingToken, Follow, IfBehind, LocalDisk, Owners, Placement,
+    StateMachine as _,
 };
 
 use super::*;
@@ -523,7 +524,7 @@ fn a_restored_sender_tombstone_is_propagated_once() {
 /// Returns the store of a node whose disk writes nothing by itself.
 fn with_journal(world: &World) -> (TestStore, Arc<Journal<State>>) {
     let mut store = world.empty_store();
-    let journal = Arc::new(Journal::new(false));
+    let journal = Arc::new(Journal::new(DiskSync::Auto));
     store.attach_journal(&journal, &mut BTreeMap::new());
     (store, journal)
 }
@@ -553,7 +554,7 @@ fn an_owner_with_a_slow_disk_throttles_only_the_flooding_sender() {
 }
 
 #[test]
-fn a_follower_with_a_slow_disk_delays_acks_and_then_ignores_appends() {
+fn a_follower_acknowledges_only_what_is_written_and_ignores_appends_once_far_behind() {
     let mut world = World::new(&["n1", "n2"]);
     world.budget = Arc::default();
     let (mut store, journal) = with_journal(&world);
@@ -614,14 +615,14 @@ fn a_follower_with_a_slow_disk_delays_acks_and_then_ignores_appends() {
             });
         offsets.collect()
     };
-    assert_eq!(acked(&mut store), (0..24).collect::<Vec<_>>());
+    assert_eq!(acked(&mut store), Vec::<Offset>::new());
     assert_eq!(
         store.partitions().of(partition).replica().unwrap().end(),
         48
     );
-    journal.set_written(journal.take(usize::MAX, 0).count);
+    journal.set_reached(Durability::Written, journal.take(usize::MAX, 0).count);
     store.replicate(&ctx, |partitions| partitions.changes_written(&ctx));
-    assert_eq!(acked(&mut store), (24..=48).collect::<Vec<_>>());
+    assert_eq!(acked(&mut store), (0..=48).collect::<Vec<_>>());
 }
 
 #[test]

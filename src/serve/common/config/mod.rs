@@ -22,7 +22,7 @@ use ringpost_base::config::{configure_flags, defaults, memory, parse_duration};
 use ringpost_base::id::{NodeId, ZoneName};
 use ringpost_cluster::ring::Partitions;
 
-use self::values::{min_replicas, sync};
+use self::values::{data_dir, min_replicas, sync};
 
 mod check;
 mod help;
@@ -236,20 +236,27 @@ pub struct Config {
     #[arg(value_name = "TIME", value_parser = parse_duration, help_heading = STORAGE)]
     pub repair_after: Option<Duration>,
 
-    /// Directory in which to persist messages. Default: none (memory only)
+    /// Directory in which to store data, or `none` to keep it only in memory
     ///
-    /// Persisted messages survive a restart of the entire cluster. Each node needs its own
-    /// directory, and must keep it across restarts.
-    #[arg(value_name = "DIR", help_heading = STORAGE)]
-    pub data_dir: Option<PathBuf>,
+    /// Required. Each node needs its own directory, on a volume that outlives the process and its
+    /// container. With `none`, everything is lost when all replicas stop, even in a planned
+    /// restart.
+    ///
+    /// An application that embeds a node has no directory unless it sets one.
+    #[arg(value_name = "DIR", value_parser = data_dir(), default_value = "none",
+          help_heading = STORAGE)]
+    pub data_dir: std::option::Option<PathBuf>,
 
-    /// When to sync writes to `--data-dir`: `always`, or within an interval of 10ms-60s.
-    /// Default: 100ms
+    /// When to sync writes to `--data-dir`: `auto`, `always`, or within an interval of 10ms-60s.
+    /// Default: auto
     ///
-    /// With `always`, a message is accepted only after it is on the disk of every replica that its
-    /// receipt counts. With an interval, a power failure on all of those nodes can lose the
-    /// messages accepted during that interval.
-    #[arg(value_name = "WHEN", value_parser = sync, default_value = "100ms",
+    /// Every replica hands a write to the kernel before it is accepted, so killed processes lose
+    /// nothing. This setting determines what a power failure can lose.
+    ///
+    /// With `auto`, a write that has only one replica is synced before it is accepted, and any
+    /// other within 100 ms, so a write is lost only if all of its replicas lose power at once. With
+    /// `always`, every replica syncs it first. With an interval, none does, not even the only one.
+    #[arg(value_name = "WHEN", value_parser = sync, default_value = "auto",
           help_heading = STORAGE)]
     pub sync: DiskSync,
 
@@ -321,7 +328,8 @@ impl Config {
     }
 
     /// Creates the default configuration: a single-node cluster that listens on the loopback ports
-    /// 7001 (client), 7101 (peer) and 7201 (admin).
+    /// 7001 (client), 7101 (peer) and 7201 (admin). Set [`Config::data_dir`] to keep its data
+    /// across restarts.
     ///
     /// The result does not pass [`Config::check`] until you configure client authentication or
     /// enable [`Config::insecure_users`].

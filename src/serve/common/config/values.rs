@@ -1,18 +1,34 @@
 //! The value types and parsers of the settings that only `serve` has.
 
+use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
 use clap::ValueEnum;
+use clap::builder::{PathBufValueParser, TypedValueParser};
 use ringpost_base::config::{millis, parse_duration};
 
-/// When writes are synced to disk.
+/// When writes are synced to disk. In every mode, a replica hands a write to the kernel before it
+/// acknowledges it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DiskSync {
+    /// Before they are acknowledged if they have only one replica, and otherwise within 100 ms.
+    Auto,
     /// Before they are acknowledged.
     Always,
     /// In the background, within the given interval.
     Within(Duration),
+}
+
+impl DiskSync {
+    /// Returns the time within which a change is synced even if nothing waits for that.
+    #[doc(hidden)]
+    pub const fn interval(self) -> Duration {
+        match self {
+            Self::Auto | Self::Always => Duration::from_millis(100),
+            Self::Within(time) => time,
+        }
+    }
 }
 
 /// The minimum number of replicas that must store a message before it is accepted.
@@ -99,12 +115,19 @@ impl FromStr for WebhookEvent {
     }
 }
 
-/// Parses `--sync`: `always` or a duration.
+/// Parses `--data-dir`: `none` or a path.
+pub(super) fn data_dir() -> impl TypedValueParser<Value = Option<PathBuf>> {
+    PathBufValueParser::new()
+        .map(|path| (!path.as_os_str().eq_ignore_ascii_case("none")).then_some(path))
+}
+
+/// Parses `--sync`: `auto`, `always` or a duration.
 pub(super) fn sync(text: &str) -> Result<DiskSync, &'static str> {
     match parse_duration(text) {
+        _ if text == "auto" => Ok(DiskSync::Auto),
         _ if text == "always" => Ok(DiskSync::Always),
         Ok(time) if (10..=60_000).contains(&millis(time)) => Ok(DiskSync::Within(time)),
-        _ => Err("it must be always, or a time of 10ms to 60s"),
+        _ => Err("it must be auto, always, or a time of 10ms to 60s"),
     }
 }
 

@@ -185,7 +185,7 @@ pub struct Router {
     // Outputs to the rest of the node.
     hooks: Hooks,
     session_control: OnceLock<Weak<dyn SessionControl>>,
-    /// `None` without `--data-dir`.
+    /// `None` without a data directory.
     journal: Option<JournalHandle>,
     /// `None` without `--archive`.
     archive: Option<Opaque<mpsc::Sender<ArchiveRequest>>>,

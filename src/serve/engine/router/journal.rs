@@ -7,15 +7,15 @@ use ringpost_chat::Journal;
 use ringpost_common::error::Outcome;
 use ringpost_map::advertised::DiskState;
 use ringpost_protocol::link::Compaction;
-use ringpost_replication::LocalDisk;
+use ringpost_replication::{ByDurability, Durability, LocalDisk};
 use tokio::sync::Notify;
 
 /// The journal in which shards record their changes, and the means to wake its writer.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct JournalHandle {
     pub journal: Arc<Journal>,
-    /// Notified when a change must be written immediately.
-    pub urgent: Arc<Notify>,
+    /// Notified when the changes so far must reach a level without delay.
+    pub urgent: Arc<ByDurability<Notify>>,
     pub compactions: Arc<Compactions>,
 }
 
@@ -46,7 +46,7 @@ impl JournalHandle {
             number.filter(|number| (1..=requested.load(Ordering::Acquire)).contains(number));
         let number = number.unwrap_or_else(|| {
             let number = requested.fetch_add(1, Ordering::AcqRel) + 1;
-            self.urgent.notify_one();
+            self.urgent[Durability::Synced].notify_one();
             number
         });
         let outcome = if done.load(Ordering::Acquire) >= number {
@@ -61,7 +61,7 @@ impl JournalHandle {
 
     /// Returns the disk state as it affects partitions.
     pub(super) fn local_disk(&self) -> LocalDisk {
-        if self.journal.rejects() {
+        if self.journal.has_failed() {
             LocalDisk::Rejecting
         } else {
             LocalDisk::Normal
@@ -70,19 +70,19 @@ impl JournalHandle {
 
     /// Returns the disk state reported to peers and operators.
     pub fn disk_state(&self) -> DiskState {
-        if self.journal.rejects() {
+        if self.journal.has_failed() {
             DiskState::Rejecting
-        } else if self.journal.has_failed() {
-            DiskState::Failed
         } else {
             DiskState::Working
         }
     }
 
-    /// Wakes the writer if pending changes must be written immediately.
-    pub(crate) fn wake_writer(&self) {
-        if self.journal.take_flush_request() {
-            self.urgent.notify_one();
+    /// Wakes the writer if an operation is waiting for the disk.
+    pub fn wake_writer(&self) {
+        for level in [Durability::Written, Durability::Synced] {
+            if self.journal.take_request(level) {
+                self.urgent[level].notify_one();
+            }
         }
     }
 }

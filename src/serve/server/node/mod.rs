@@ -454,9 +454,14 @@ impl Node {
         self.tasks.spawn_essential("outbox", relay.run());
     }
 
-    /// Spawns the task that writes the journal to the data directory, on the current runtime.
+    /// Spawns the tasks that write the data directory: one on the network runtime, and one on the
+    /// current runtime.
     fn spawn_journal(&self, writer: Option<storage::JournalWriter>) {
         let tasks = &self.tasks;
+        if let Some(writer) = writer.clone() {
+            let _guard = self.network.handle.enter();
+            tasks.spawn_essential("journal appends", writer.append());
+        }
         let closed = self.journal_closed.clone();
         let writing = writer.map(|writer| writer.run(tasks.stop.clone()));
         let writing = OptionFuture::from(writing).map(move |_| closed.cancel());

@@ -11,6 +11,10 @@
 //! Dropping a [`Node`] simulates a crash, and [`Node::loss`] reports on the previous run.
 
 use std::fs;
+use std::sync::Arc;
+
+use ringpost_common::config::DiskSync;
+use ringpost_replication::Durability;
 
 use super::node::{INTERVAL, Node, TempDir};
 
@@ -170,7 +174,7 @@ fn reports_nothing_as_written_until_a_repair_finishes() {
     let (directory, mut node) = start_node();
     (0..4).for_each(|partition| node.send(partition, "before"));
     node.settle();
-    let written = node.replicas.journal.written();
+    let written = node.replicas.journal.reached(Durability::Written);
     // Every repair attempt fails.
     for _ in 0..5 {
         node.disk.fail();
@@ -178,7 +182,7 @@ fn reports_nothing_as_written_until_a_repair_finishes() {
         node.step();
         (0..4).for_each(|partition| node.send(partition, "after a gap"));
         node.step();
-        assert_eq!(node.replicas.journal.written(), written);
+        assert_eq!(node.replicas.journal.reached(Durability::Written), written);
         assert_eq!(directory.names("journal").len(), 2);
     }
     // A crash at this point, simulated on a copy, recovers only what preceded the first failure.
@@ -235,4 +239,56 @@ fn detects_a_deleted_file_periodically_on_compaction_and_at_shutdown() {
             assert_nothing_is_lost(node, &directory, Node::stop);
         }
     }
+}
+
+#[test]
+fn a_sealed_journal_keeps_what_was_written_but_not_synced() {
+    for sync in [DiskSync::Auto, DiskSync::Always] {
+        let directory = TempDir::new();
+        let mut node = Node::start_with(&directory, sync, Some("boot"));
+        node.send(1, "written");
+        node.write();
+        node.disk.fail();
+        node.send(1, "dropped");
+        // This starts a repair, which seals the old journal.
+        node.disk.commit(&node.replicas).unwrap();
+        node.disk.tail.write(0).unwrap();
+        assert!(!node.replicas.journal.is_all(Durability::Written));
+        drop(node);
+        let node = Node::start_with(&directory, sync, Some("boot"));
+        assert_eq!(node.loss, None);
+        assert_eq!(node.bodies()[&1], ["written"]);
+    }
+}
+
+#[test]
+fn a_killed_process_loses_nothing_that_was_written_during_a_compaction() {
+    for steps in 0..5 {
+        let directory = TempDir::new();
+        let mut node = Node::start_with(&directory, DiskSync::Auto, Some("boot"));
+        node.request_compaction();
+        for step in 0..=steps {
+            if step > 0 {
+                node.step();
+            }
+            (0..3).for_each(|partition| node.send(partition, &step.to_string()));
+            node.write();
+        }
+        let before = node.bodies();
+        drop(node);
+        let node = Node::start_with(&directory, DiskSync::Auto, Some("boot"));
+        assert_eq!((node.bodies(), node.loss), (before, None));
+    }
+}
+
+#[test]
+fn writes_wait_for_a_disk_that_is_far_behind_with_its_syncs() {
+    let directory = TempDir::new();
+    let mut node = Node::start_with(&directory, DiskSync::Auto, None);
+    let journal = Arc::clone(&node.replicas.journal);
+    (0..20).for_each(|partition| node.send(partition, &"1".repeat(1 << 20)));
+    (0..20).for_each(|_| node.disk.tail.write(0).unwrap());
+    assert!(!journal.is_all(Durability::Written) && journal.take_request(Durability::Synced));
+    node.disk.commit(&node.replicas).unwrap();
+    node.write();
 }

@@ -16,6 +16,7 @@ use std::fs;
 
 use proptest::prelude::*;
 use proptest::sample::Index;
+use ringpost_common::config::DiskSync;
 
 use super::node::{INTERVAL, Node, TempDir};
 use crate::recovery::LossReason;
@@ -260,25 +261,41 @@ fn a_torn_write_is_not_a_loss() {
 }
 
 #[test]
-fn a_crash_is_a_loss_unless_every_write_was_synced() {
+fn a_crash_is_a_loss_only_if_the_machine_restarted_with_unsynced_writes() {
     let directory = TempDir::new();
-    // Starts a node, with or without `--sync always`, and commits some messages. The node's `loss`
-    // is recovery's verdict on the previous run, so it does not depend on this argument.
-    let start_and_write = |sync_always| {
-        let mut node = Node::start_with(&directory, sync_always);
+    // Starts a node, commits some messages and crashes. Returns recovery's verdict on the previous
+    // run.
+    let run = |sync, boot_id| {
+        let mut node = Node::start_with(&directory, sync, boot_id);
         send_to_all(&mut node, 0);
-        node
+        node.loss
     };
-    // Run 1 shuts down cleanly. Every later run crashes, because its node is dropped.
-    start_and_write(false).stop();
-    // Run 2 finds no loss after the clean shutdown.
-    assert_eq!(start_and_write(false).loss, None);
-    // Run 3 finds a possible loss, because run 2 crashed without `--sync always`.
-    assert_eq!(start_and_write(true).loss, Some(LossReason::Unfinished));
-    // Run 4 finds no loss: run 3 crashed as well, but it used `--sync always`.
-    assert_eq!(start_and_write(false).loss, None);
-    // Run 5 finds a possible loss again, because the guarantee of run 3 did not extend to run 4.
-    assert_eq!(start_and_write(false).loss, Some(LossReason::Unfinished));
+    let unfinished = Some(LossReason::Unfinished);
+    Node::start_with(&directory, DiskSync::Auto, Some("first")).stop();
+    // A reboot follows a clean shutdown.
+    assert_eq!(run(DiskSync::Auto, Some("second")), None);
+    // Only the process was killed.
+    assert_eq!(run(DiskSync::Auto, Some("second")), None);
+    // The power failed.
+    assert_eq!(run(DiskSync::Always, Some("third")), unfinished);
+    // It failed again, but the previous run synced every write.
+    assert_eq!(run(DiskSync::Auto, None), None);
+    // Without boot IDs, any crash may have been a power failure.
+    assert_eq!(run(DiskSync::Auto, None), unfinished);
+}
+
+#[test]
+fn a_corrupt_record_that_was_written_but_not_synced_is_a_loss() {
+    let directory = TempDir::new();
+    let mut node = Node::start_with(&directory, DiskSync::Auto, Some("boot"));
+    node.send(0, "acknowledged");
+    node.write();
+    drop(node);
+    directory.edit(&last_journal(&directory), |bytes| {
+        *bytes.last_mut().unwrap() ^= 1
+    });
+    let node = Node::start_with(&directory, DiskSync::Auto, Some("boot"));
+    assert_eq!(node.loss, Some(LossReason::LastWrite));
 }
 
 #[test]

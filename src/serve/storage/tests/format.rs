@@ -12,6 +12,7 @@ use ringpost_chat::{
     Versioned,
 };
 use ringpost_cluster::ring::PartitionId;
+use ringpost_common::config::DiskSync;
 use ringpost_common::id::{RoomName, StreamKey, UserId};
 use ringpost_replication::Replay;
 
@@ -146,8 +147,8 @@ fn to_chunk(log: &Replica) -> Chunk {
 fn round_trips_a_data_directory() {
     let directory = TempDir::new();
     let expected = populate_directory(&directory).replicas.all;
-    let mut replay = Replay::new(&Arc::new(Journal::new(false)), &Arc::default(), 0);
-    let found = recovery::read(&directory.0, &header(), &mut replay).unwrap();
+    let mut replay = Replay::new(&Arc::new(Journal::new(DiskSync::Auto)), &Arc::default(), 0);
+    let found = recovery::read(&directory.0, &header(), None, &mut replay).unwrap();
     // The two files are the checkpoint for partition 1 and the journal.
     assert_eq!((found.damaged, found.files.len()), (Vec::new(), 2));
     assert!(!replay.needs_checkpoints());

@@ -15,10 +15,11 @@ use std::time::Duration;
 
 use ringpost_chat::{Count, EpochId, Journal, JournalRecord, Message, Operation, Replica, Version};
 use ringpost_cluster::ring::PartitionId;
+use ringpost_common::config::DiskSync;
 use ringpost_common::id::{StreamKey, UserId};
 use ringpost_engine::router::Compactions;
 use ringpost_protocol::wire::proto::FileHeader;
-use ringpost_replication::Replay;
+use ringpost_replication::{Durability, Replay};
 
 use crate::data_dir::Lock;
 use crate::disk::{Disk, Settings, Source};
@@ -157,17 +158,17 @@ fn inbox() -> StreamKey {
 }
 
 impl Node {
-    /// Starts a node with `--sync always`.
+    /// Starts a node with `--sync always`, after a reboot.
     pub fn start(directory: &TempDir) -> Self {
-        Self::start_with(directory, true)
+        Self::start_with(directory, DiskSync::Always, None)
     }
 
-    /// Recovers `directory` and starts a node on it. `is_strict` selects `--sync always`.
-    pub fn start_with(directory: &TempDir, is_strict: bool) -> Self {
+    /// Recovers `directory` and starts a node on it.
+    pub fn start_with(directory: &TempDir, sync: DiskSync, boot_id: Option<&str>) -> Self {
         let header = header();
-        let journal = Arc::new(Journal::new(is_strict));
+        let journal = Arc::new(Journal::new(sync));
         let mut replay = Replay::new(&journal, &Arc::default(), 0);
-        let found = recovery::read(&directory.0, &header, &mut replay).unwrap();
+        let found = recovery::read(&directory.0, &header, boot_id, &mut replay).unwrap();
         let loss = found.loss;
         let has_gaps = replay.needs_checkpoints();
         let damaged = found.damaged.iter().map(|(name, _)| name.clone()).collect();
@@ -180,6 +181,7 @@ impl Node {
         let settings = Settings {
             directory: directory.0.clone(),
             header,
+            boot_id: boot_id.map(str::to_owned),
             compact_interval: INTERVAL,
             journal: Arc::clone(&journal),
             requests: Arc::clone(&requests),
@@ -262,7 +264,7 @@ impl Node {
         let commit = self.disk.commit(&self.replicas).unwrap();
         self.replicas
             .journal
-            .set_written(commit.written.unwrap_or(0));
+            .set_reached(Durability::Synced, commit.synced.unwrap_or(0));
         self.disk.compact(&self.replicas).unwrap();
         commit.has_more || commit.is_compaction_running
     }
@@ -270,10 +272,13 @@ impl Node {
     /// Steps until every change is on disk and no compaction is running.
     pub fn settle(&mut self) {
         while self.step() {}
-        assert_eq!(
-            self.replicas.journal.written(),
-            self.replicas.journal.count()
-        );
+        assert!(self.replicas.journal.is_all(Durability::Synced));
+    }
+
+    /// Hands all pending changes to the kernel, without syncing them.
+    pub fn write(&self) {
+        self.disk.tail.write(0).unwrap();
+        assert!(self.replicas.journal.is_all(Durability::Written));
     }
 
     /// Requests a compaction as an operator would, without running it. Returns the request number.

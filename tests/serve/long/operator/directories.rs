@@ -146,7 +146,7 @@ fn failed_disks(scenario: &Scenario) -> usize {
 
 #[test]
 fn disks_that_were_full_during_a_map_change_lose_nothing_in_a_later_restart() {
-    let mut scenario = Scenario::new(3).with("--sync", "100ms").serving(ALL);
+    let mut scenario = Scenario::new(3).serving(ALL);
     scenario.set_disk_full(ALL, true);
     scenario.signal(&[2], Signal::Stop);
     wait("n3 is absent", || {
@@ -185,8 +185,8 @@ impl Drop for Tmpfs {
 }
 
 #[test]
-fn reserved_space_allows_a_failover_on_a_full_file_system() {
-    let mut scenario = Scenario::new(3).with("--sync", "100ms");
+fn a_full_file_system_rejects_messages_but_has_space_reserved_for_an_election() {
+    let mut scenario = Scenario::new(3);
     let disk = match Tmpfs::mount(scenario.cluster.directory.join("disk")) {
         Ok(disk) => disk,
         Err(error) => return skipped(&format!("cannot mount a tmpfs: {error}")),
@@ -200,14 +200,19 @@ fn reserved_space_allows_a_failover_on_a_full_file_system() {
     let ballast = disk.0.join("ballast");
     let error = fs::write(&ballast, vec![1; Tmpfs::BYTES]).expect_err("it does not fit");
     assert_eq!(error.kind(), ErrorKind::StorageFull);
-    wait("all disks are reported as failed", || {
-        scenario.store(0, &scenario.inboxes);
-        failed_disks(&scenario) == 3
+    wait("too few disks work to accept a message", || {
+        let rejected = scenario.inboxes.write(scenario.node(0).admin, &all_users());
+        rejected == all_users() && failed_disks(&scenario) >= 2
     });
-    scenario.wait_status(0, "disk", "n2");
     let coordinator = [scenario.coordinator()];
+    let others = except(ALL, &coordinator);
     scenario.signal(&coordinator, Signal::Stop);
-    scenario.assert_live(&except(ALL, &coordinator), &[], &all_users());
+    wait("another node is elected", || {
+        let elected = scenario
+            .cluster
+            .index_of(&scenario.view(others[0])["coordinator"]);
+        elected.is_some_and(|node| others.contains(&node))
+    });
     scenario.signal(&coordinator, Signal::Continue);
 
     fs::remove_file(ballast).expect("the file exists");

@@ -75,7 +75,7 @@ impl Scenario {
             inboxes: Inboxes::new(),
             flags: BTreeMap::from([
                 ("--replicas", "2"),
-                ("--sync", "always"),
+                ("--sync", "auto"),
                 ("--repair-after", "1m"),
                 ("--request-timeout", "5s"),
                 ("--max-inbox-messages", "100000"),

@@ -61,9 +61,6 @@ struct Run {
     members: Vec<usize>,
     /// The only node of a second, unrelated cluster.
     outsider: usize,
-    /// How to crash a node. This is SIGKILL only with `--sync always`, because overlapping crashes
-    /// could otherwise lose unflushed data.
-    crash: Signal,
     firewall: network::Fault,
     earlier_clock: LateClock,
     /// Active faults, by node.
@@ -77,11 +74,7 @@ impl Run {
     fn new(seed: u64, earlier_clock: LateClock) -> Self {
         let rng = Rng::new(seed);
         let count = *rng.pick(&[3, 5]);
-        let (sync, crash) = if rng.chance(0.75) {
-            ("always", Signal::Kill)
-        } else {
-            ("100ms", Signal::Terminate)
-        };
+        let sync = *rng.pick(&["auto", "always"]);
         let repair = *rng.pick(&["0s", "1m"]);
         let firewall = *rng.pick(&[network::Fault::Reject, network::Fault::Drop]);
         println!("{count} nodes, --sync {sync}, --repair-after {repair}, firewall: {firewall:?}");
@@ -95,7 +88,6 @@ impl Run {
             rng,
             members,
             outsider: count,
-            crash,
             firewall,
             earlier_clock,
             faults: BTreeMap::new(),
@@ -118,7 +110,7 @@ impl Run {
 
         // Restart everything, because state in memory can hide damage on disk.
         self.log("restart", &self.members);
-        self.scenario.signal(&self.members, self.crash);
+        self.scenario.signal(&self.members, Signal::Kill);
         self.scenario.start(&self.members);
         self.scenario.assert_recovers(&self.members);
         self.scenario.assert_serves(&[self.outsider], &foreign);
@@ -188,7 +180,7 @@ impl Run {
         let count = self.rng.range(1..self.members.len());
         let late = self.choose_victims(count);
         self.log("reboot all nodes, without the volumes of", &late);
-        let signal = *self.rng.pick(&[self.crash, Signal::Terminate]);
+        let signal = *self.rng.pick(&[Signal::Kill, Signal::Terminate]);
         self.scenario.signal(&self.members, signal);
         for &node in &late {
             self.unmounted.insert(node, self.scenario.mount_empty(node));
@@ -205,7 +197,7 @@ impl Run {
     fn mistaken_removal(&mut self) {
         let removed = self.choose_victims(self.members.len() / 2 + 1);
         let survivors = except(&self.members, &removed);
-        let has_crashed = self.rng.chance(0.5) && self.crash == Signal::Kill;
+        let has_crashed = self.rng.chance(0.5);
         if has_crashed {
             self.log("kill and force out", &removed);
             self.scenario.signal(&removed, Signal::Kill);
@@ -235,7 +227,7 @@ impl Run {
         self.log(&format!("{fault:?}"), &[node]);
         self.faults.insert(node, fault);
         match fault {
-            Fault::Crash => self.scenario.signal(&[node], self.crash),
+            Fault::Crash => self.scenario.signal(&[node], Signal::Kill),
             Fault::Stop => self.scenario.stop(&[node]),
             Fault::Pause => self.scenario.signal(&[node], Signal::Stop),
             Fault::FullDisk => self.scenario.set_disk_full(&[node], true),
@@ -318,7 +310,7 @@ impl Run {
     }
 
     fn restart(&mut self, node: usize) {
-        let signal = *self.rng.pick(&[self.crash, Signal::Terminate]);
+        let signal = *self.rng.pick(&[Signal::Kill, Signal::Terminate]);
         self.scenario.signal(&[node], signal);
         self.scenario.start(&[node]);
     }

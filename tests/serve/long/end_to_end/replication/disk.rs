@@ -196,18 +196,13 @@ fn a_deleted_directory_is_reported_and_rewritten_once_recreated() {
     assert_survives_crash(node, &["before", "during"]);
 }
 
-/// Starts a node whose files are limited to 3 MB each.
-fn with_small_disk(sync: &str) -> Cluster {
-    let (mut cluster, _) = node_with_disk(sync);
+#[test]
+fn a_full_disk_makes_the_node_unready() {
+    let (mut cluster, _) = node_with_disk("auto");
+    // Each file is limited to 3 MB.
     limit_files(&mut cluster.nodes[0], "-f 3000");
     cluster.nodes[0].start();
     cluster.nodes[0].wait_ready();
-    cluster
-}
-
-#[test]
-fn with_immediate_sync_a_full_disk_makes_the_node_unready() {
-    let cluster = with_small_disk("always");
     let node = &cluster.nodes[0];
     let mut alice = connect(node, "alice");
     let body = format!("\"{}\"", "x".repeat(50_000));
@@ -227,24 +222,6 @@ fn with_immediate_sync_a_full_disk_makes_the_node_unready() {
         ready.status == 503 && text.contains("the data directory cannot be written")
     });
     assert_eq!(node.get_admin("/healthz").status, 200);
-}
-
-#[test]
-fn with_delayed_sync_a_full_disk_does_not_block_sends() {
-    let cluster = with_small_disk("10ms");
-    let node = &cluster.nodes[0];
-    let mut alice = connect(node, "alice");
-    let body = format!("\"{}\"", "x".repeat(50_000));
-    let mut count = 0;
-    wait_until(TIMEOUT, "the disk is full", || {
-        count += 1;
-        alice.store_accepted(&format!("user{count}"), &count.to_string(), &body);
-        node.metric("ringpost_disk_errors_total") > 0
-    });
-    alice.store_accepted("bob", "later", "1");
-    assert_eq!(node.get_admin("/readyz").status, 200);
-    let mut bob = connect(node, "bob");
-    bob.expect_messages(&["later"]);
 }
 
 #[cfg(unix)]
