@@ -42,6 +42,9 @@ def main(options):
     deployed = [system for system in systems if system.deployed]
     cases = [Case(system, NODES, load) for load in (full_load, steady_load) for system in systems]
     cases += [Case(system, NODES, load) for load in (broadcast, idle_connections) for system in transient]
+    # A single node is the only replica, so it syncs each message before it accepts it.
+    alone = [system for system in deployed if system.is_ours]
+    cases += [Case(system, 1, load) for load in (full_load, steady_load) for system in alone]
     results = Results()
     results.run_rounds(cases, options)
 
@@ -54,6 +57,8 @@ def main(options):
     if deployed:
         paragraphs.append(_table(results, "Stored messages with TLS, tokens, and disk", deployed, STORED_ROWS))
         notes = [f"- File system of the data directories: {machine.file_system(tempfile.gettempdir())}.", *skipped]
+    if alone:
+        paragraphs.append(_table(results, "The same on one node", alone, STORED_ROWS, nodes=1))
     programs = [program for system in systems for program in system.programs]
     paragraphs.append("\n".join(report.conditions(results, programs, options) + notes))
     report.publish(options, "compare", paragraphs)
@@ -83,9 +88,9 @@ def _choose(names):
     return systems, skipped
 
 
-def _table(results, title, systems, rows):
+def _table(results, title, systems, rows, nodes=NODES):
     def cells(measurement, figure):
-        return [report.cell(results.spread(Case(system, NODES, measurement), figure)) for system in systems]
+        return [report.cell(results.spread(Case(system, nodes, measurement), figure)) for system in systems]
 
     head = [title, *(system.label for system in systems)]
     return report.table(head, [[name, *cells(measurement, figure)] for name, measurement, figure in rows])

@@ -72,7 +72,7 @@ def start_ringpost(cluster, flags=(), deployed=False):
     peers = [cluster.new_address() for _ in cluster.nodes]
     admins = [cluster.new_address() for _ in cluster.nodes]
     for index, node in enumerate(cluster.nodes):
-        storage = [f"--data-dir={cluster.folder / f'ringpost{index}'}"] if deployed else []
+        directory = cluster.folder / f"ringpost{index}" if deployed else "none"
         cluster.start_server(
             os.environ["RINGPOST_BIN"],
             "serve",
@@ -86,8 +86,8 @@ def start_ringpost(cluster, flags=(), deployed=False):
             "--message-rate=1000000",
             "--message-burst=1000000",
             "--overload-delay=0s",
+            f"--data-dir={directory}",
             *security,
-            *storage,
             *flags,
         )
 
