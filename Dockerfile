@@ -43,8 +43,8 @@ COPY --from=build /LICENSES-THIRD-PARTY /usr/share/doc/ringpost/
 # Use a numeric ID, so that Kubernetes can verify that the user is not root.
 USER 65532:65532
 # Loopback is unreachable from outside a container, so listen on all interfaces. The node reports
-# any other required settings at startup: its ID, its advertised addresses, and how to authenticate
-# clients and peers.
+# any other required settings at startup: its ID, its data directory, its advertised addresses, and
+# how to authenticate clients and peers. The directory has no default, because it needs a volume.
 ENV RINGPOST_LISTEN=0.0.0.0:7001 \
     RINGPOST_PEER_LISTEN=0.0.0.0:7101 \
     RINGPOST_ADMIN_LISTEN=0.0.0.0:7201

@@ -59,7 +59,7 @@ fn measure(build: &str, members: usize, rate: u32, seconds: u32) -> Option<(Dura
         build.clone_into(&mut node.binary);
     }
     // The clients are read in turn, so they cannot respond to pings in time.
-    let cluster = cluster.with_disks("100ms").with(&[
+    let cluster = cluster.with_disks("auto").with(&[
         "--heartbeat-interval=10m",
         &format!("--jwt-secret-file={}", secret.display()),
     ]);

@@ -96,6 +96,7 @@ impl Node {
                 "serve",
                 "--id",
                 "n1",
+                "--data-dir=none",
                 "--insecure-users",
                 "--listen",
                 any_port,

@@ -136,7 +136,7 @@ fn kill_one(count: usize, is_test: bool) {
 
 /// Kills all nodes simultaneously, and measures the restart from their data directories.
 fn kill_all(count: usize, is_test: bool) {
-    let mut cluster = three_nodes().with_disks("100ms").started();
+    let mut cluster = three_nodes().with_disks("auto").started();
     fill(&cluster, count);
     for node in &mut cluster.nodes {
         node.signal(Signal::Kill);

@@ -20,7 +20,7 @@ use crate::{POSTGRES_SETTINGS, WAIT_MAX, call, command, report, total};
 
 pub fn measure(is_test: bool) {
     println!("\n== the cost to PostgreSQL");
-    let cluster = Cluster::reserve(3).with_disks("100ms").with(&["--archive"]);
+    let cluster = Cluster::reserve(3).with_disks("auto").with(&["--archive"]);
     let Some(database) = Postgres::for_cluster(&cluster) else {
         return;
     };

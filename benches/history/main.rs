@@ -91,7 +91,7 @@ fn measure_sqlite(tickets: Tickets) {
 
 fn reserve(nodes: usize) -> Cluster {
     let budget = format!("--max-node-inbox-bytes={BUDGET_BYTES}");
-    Cluster::reserve(nodes).with_disks("100ms").with(&[&budget])
+    Cluster::reserve(nodes).with_disks("auto").with(&[&budget])
 }
 
 /// Starts a new database, and then the cluster with `--archive`. It assumes nothing about the

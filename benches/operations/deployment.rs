@@ -58,7 +58,7 @@ impl Deployment {
     pub fn start(scenario: &str, settings: &Settings, report: &mut Report) -> Self {
         let cluster = Cluster::reserve(NODES_MAX).with_seeds(NODES);
         let mut deployment = Self {
-            cluster: cluster.with_production_defaults().with_disks("100ms"),
+            cluster: cluster.with_production_defaults().with_disks("auto"),
             limits: Vec::new(),
             senders: Vec::new(),
             preloaded_bytes: 0,

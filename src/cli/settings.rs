@@ -76,8 +76,9 @@ impl Settings {
             settings.values = values(&matches).unwrap_or_default();
             for (key, advice) in command.required {
                 if !settings.values.contains_id(key) {
+                    let flag = key.replace('_', "-");
                     let reason = format!("it is required; {advice}");
-                    return Err(rejected(settings.rejection(key, "", &reason)));
+                    return Err(rejected(settings.rejection(&flag, "", &reason)));
                 }
             }
         }

@@ -249,7 +249,7 @@ struct Variant {
 impl Variant {
     /// Returns `None` if the database is not installed.
     fn start(database: Database, passivate_after: &str) -> Option<Self> {
-        let cluster = Cluster::reserve(1).with_disks("100ms").with(&[
+        let cluster = Cluster::reserve(1).with_disks("auto").with(&[
             "--archive",
             "--max-conversation-messages=100000",
             "--conversation-age=1000d",

@@ -142,7 +142,8 @@ impl Node {
         command.args(&self.args);
         clean_environment(&mut command);
         if !is_proxy {
-            // The variable yields to a flag in `args`.
+            // The variables yield to flags in `args`.
+            command.env("RINGPOST_DATA_DIR", "none");
             command.env("RINGPOST_PARTITIONS", partitions().count().to_string());
         }
         command.envs(self.env.clone());

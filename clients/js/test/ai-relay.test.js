@@ -84,7 +84,7 @@ function stalledModel() {
 async function strictCluster(t, flags = []) {
   const secret = `${folderWith({ secret: "s".repeat(32) })}/secret`;
   const ports = ["listen", "admin-listen", "peer-listen"].map((name) => `--${name}=127.0.0.1:0`);
-  const args = ["serve", "--id", "n1", "--jwt-secret-file", secret, ...ports, ...flags];
+  const args = ["serve", "--id", "n1", "--data-dir=none", "--jwt-secret-file", secret, ...ports, ...flags];
   const child = spawn(binary, args, { stdio: ["ignore", "pipe", "ignore"] });
   t.after(() => child.kill("SIGKILL"));
   const ready = once(createInterface({ input: child.stdout }), "line");

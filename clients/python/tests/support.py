@@ -74,6 +74,8 @@ def cluster(directory: Path, count: int, *flags: str) -> Iterator[list[Node]]:
     (directory / "secret").write_text(f"{SECRET}\n")
     command = [str(BINARY.resolve()), "serve", "--api-keys-file=secret", "--jwt-secret-file=secret", *flags]
     command += [f"--{name}=127.0.0.1:0" for name in ("listen", "peer-listen", "admin-listen")]
+    if not any(flag.startswith("--data-dir") for flag in flags):
+        command.append("--data-dir=none")
     scheme = "https" if any(flag.startswith("--admin-tls-cert") for flag in flags) else "http"
     nodes: list[Node] = []
     with contextlib.ExitStack() as stack:

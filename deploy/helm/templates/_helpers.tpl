@@ -161,10 +161,8 @@ the scale-down job removes it, which itself needs a quorum. Any pod may be one o
   "api_keys_file" (printf "%s/api-keys" $secrets)
   "min_members" .Values.nodes
   "drain_timeout" (printf "%ds" (int .Values.drainSeconds))
+  "data_dir" (ternary "none" "/var/lib/ringpost" (empty .Values.storage.size))
 }}
-{{- if .Values.storage.size }}
-{{- $_ := set $settings "data_dir" "/var/lib/ringpost" }}
-{{- end }}
 {{- if eq .Values.tokens "shared-secret" }}
 {{- $_ := set $settings "jwt_secret_file" (list (printf "%s/jwt-secret" $secrets)) }}
 {{- else if eq .Values.tokens "public-key" }}

@@ -143,7 +143,7 @@ export class Cluster {
     flags.push("--listen=127.0.0.1:0", "--peer-listen=127.0.0.1:0", "--admin-listen=127.0.0.1:0");
     const seeds = [...this.#nodes.values()].map((node) => node.peer);
     if (seeds.length > 0) flags.push(`--seeds=${seeds}`);
-    if (isDurable) flags.push(`--data-dir=${id}`);
+    flags.push(`--data-dir=${isDurable ? id : "none"}`);
 
     // The caller's RINGPOST_* variables would configure the node, so it inherits nothing.
     const profile = join(profiles ?? scratch, `${id}-${randomBytes(8).toString("hex")}.profraw`);

@@ -40,22 +40,31 @@ which override the file. Durations are written as 500ms, 30s, 5m, 1h, 30d or a n
 Examples:
   # Run a three-node cluster on one machine
   S=127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
-  ringpost serve --id n1 --insecure-users --seeds $S &
-  ringpost serve --id n2 --insecure-users --seeds $S --listen 127.0.0.1:7002 \\
+  ringpost serve --id n1 --data-dir n1 --insecure-users --seeds $S &
+  ringpost serve --id n2 --data-dir n2 --insecure-users --seeds $S --listen 127.0.0.1:7002 \\
                  --peer-listen 127.0.0.1:7102 --admin-listen 127.0.0.1:7202 &
-  ringpost serve --id n3 --insecure-users --seeds $S --listen 127.0.0.1:7003 \\
+  ringpost serve --id n3 --data-dir n3 --insecure-users --seeds $S --listen 127.0.0.1:7003 \\
                  --peer-listen 127.0.0.1:7103 --admin-listen 127.0.0.1:7203 &
   ringpost status --node http://127.0.0.1:7201
 
 Exit codes: 0 after a drain, 1 if the node fails, 2 if the configuration is invalid."
 )]
-#[command(mut_args(without_backticks))]
+#[command(mut_args(without_backticks), mut_args(without_default_storage))]
 pub struct ServeArgs {
     #[command(flatten)]
     pub node: Config,
 
     #[command(flatten)]
     pub process: ProcessArgs,
+}
+
+/// Removes the default of `--data-dir`, which is for applications that embed a node.
+fn without_default_storage(arg: Arg) -> Arg {
+    if arg.get_id() == "data_dir" {
+        arg.default_value(None)
+    } else {
+        arg
+    }
 }
 
 /// The flags listed by `serve --help`, which are enough for a basic production cluster.

@@ -34,7 +34,14 @@ pub enum Command {
 
 pub const NODE_COMMAND: NodeCommand = NodeCommand {
     name: "serve",
-    required: &[("id", "choose a unique name for the node, such as n1")],
+    required: &[
+        ("id", "choose a unique name for the node, such as n1"),
+        (
+            "data_dir",
+            "use `--data-dir DIR` to store messages in a directory that outlives the process, or \
+             `--data-dir none` to keep them only in memory, and lose them when the nodes stop",
+        ),
+    ],
     full_help: "ringpost serve --help-all",
     shorten_help: with_common_help,
     defaults_within: Config::defaults_within,

@@ -45,7 +45,7 @@ fn settings() -> Vec<Arg> {
 }
 
 /// The flags that a node needs in order to pass validation.
-const MINIMAL_FLAGS: &str = "--id n1 --insecure-users";
+const MINIMAL_FLAGS: &str = "--id n1 --data-dir none --insecure-users";
 
 #[test]
 fn the_memory_limit_only_changes_defaults() {
@@ -124,9 +124,12 @@ fn inbox_settings_come_from_flags_and_the_file() {
 
 #[test]
 fn a_flag_can_disable_a_boolean_set_in_the_file() {
-    let error = load("--id n1 --insecure-users=false", "insecure_users = true")
-        .unwrap_err()
-        .message;
+    let error = load(
+        "--id n1 --data-dir none --insecure-users=false",
+        "insecure_users = true",
+    )
+    .unwrap_err()
+    .message;
     assert!(error.starts_with("--insecure-users = false:"), "{error}");
 }
 
@@ -140,7 +143,12 @@ fn an_error_is_one_line_with_the_key_the_value_and_a_hint() {
             "--id = a b (|ringpost-settings-|use 1 to 64",
         ),
         (
-            "--id n1",
+            "--id n1 --insecure-users",
+            "",
+            "--data-dir: it is required|--data-dir DIR|--data-dir none",
+        ),
+        (
+            "--id n1 --data-dir none",
             "",
             "--insecure-users = false|--jwt-keys|--jwt-secret-file",
         ),
@@ -189,7 +197,7 @@ fn an_error_is_one_line_with_the_key_the_value_and_a_hint() {
             "--log-format = xml|text or json",
         ),
         (
-            "--id n1 --insecure-users --suspicion-timeout 400ms",
+            "--id n1 --data-dir none --insecure-users --suspicion-timeout 400ms",
             "",
             "= 400ms|two probe periods, 500ms",
         ),
@@ -205,12 +213,12 @@ fn an_error_is_one_line_with_the_key_the_value_and_a_hint() {
             "--dedupe-window = 10m|two request timeouts, 12m",
         ),
         (
-            "--id n1 --insecure-users --listen 0.0.0.0:7001",
+            "--id n1 --data-dir none --insecure-users --listen 0.0.0.0:7001",
             "",
             "= 0.0.0.0:7001|--advertise-url",
         ),
         (
-            "--id n1 --insecure-users --advertise-url http://a",
+            "--id n1 --data-dir none --insecure-users --advertise-url http://a",
             "",
             "= http://a|ws or wss",
         ),
@@ -359,6 +367,7 @@ proptest! {
             .collect();
         let required = toml::Table::from_iter([
             ("id".to_owned(), "n1".into()),
+            ("data_dir".to_owned(), "none".into()),
             ("insecure_users".to_owned(), true.into()),
         ]);
         let table: toml::Table = required.into_iter().chain(table).collect();

@@ -27,6 +27,9 @@ mod protocol {
     pub mod handshake;
     pub mod ws_conformance;
 }
+mod replication {
+    mod durability;
+}
 mod server {
     pub mod dashboard;
     pub mod inspection;

@@ -107,6 +107,7 @@ export class Cluster {
     const proxy = this.#proxies[index];
     if (proxy) [proxy.target] = await freePorts(1);
     flags.push("--listen", `127.0.0.1:${proxy?.target ?? 0}`, ...(proxy ? ["--advertise-url", proxy.url] : []));
+    if (!this.#flags.some((flag) => flag.startsWith("--data-dir"))) flags.push("--data-dir=none");
     const child = spawn(binary, ["serve", ...flags, ...HIGH_LIMITS, ...this.#flags], { stdio: ["ignore", "pipe", "pipe"] });
     let log = "";
     child.stderr.on("data", (data) => (log = (log + data).slice(-4000)));

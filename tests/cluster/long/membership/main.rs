@@ -435,7 +435,13 @@ fn an_invalid_configuration_is_rejected_at_start_with_a_reason() {
     };
     let mut secure = Command::new(ringpost_testkit::node::built_binary());
     rejected(
-        secure.args(["serve", "--id", "n1", "--listen", "127.0.0.1:0"]),
+        secure.args([
+            "serve",
+            "--id=n1",
+            "--data-dir=none",
+            "--listen",
+            "127.0.0.1:0",
+        ]),
         &["insecure-users"],
     );
     rejected(
@@ -444,7 +450,7 @@ fn an_invalid_configuration_is_rejected_at_start_with_a_reason() {
     );
     rejected(node.command().arg("--no-such-flag"), &["--no-such-flag"]);
     let mut wildcard = Command::new(ringpost_testkit::node::built_binary());
-    wildcard.args(["serve", "--id", "n1", "--insecure-users"]);
+    wildcard.args(["serve", "--id=n1", "--data-dir=none", "--insecure-users"]);
     wildcard.args([
         "--peer-listen",
         "127.0.0.1:0",

@@ -68,9 +68,12 @@ fn render_flag(arg: &Arg) -> String {
     let mut paragraphs = help.split("\n\n");
     let first = paragraphs.next().unwrap_or_default();
     let (summary, described_default) = first.split_once(" Default: ").unwrap_or((first, "none"));
-    // Defaults that are empty or computed at runtime are only described in the help text.
+    // Defaults that are empty or computed at runtime are only described in the help text, and a
+    // required setting describes none.
     let default = match arg.get_default_values() {
-        [value] if !value.is_empty() => format!("`{}`", value.to_string_lossy()),
+        [value] if !value.is_empty() && summary != first => {
+            format!("`{}`", value.to_string_lossy())
+        }
         _ => described_default.to_owned(),
     };
     let properties = [

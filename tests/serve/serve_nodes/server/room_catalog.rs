@@ -53,7 +53,7 @@ fn pages_contain_every_room_once_or_say_that_they_are_partial() {
 #[test]
 fn passive_conversations_are_listed_and_counted() {
     let flags = ["--archive", "--passivate-after", "300ms"];
-    let cluster = Cluster::reserve(1).with_disks("100ms");
+    let cluster = Cluster::reserve(1).with_disks("auto");
     let cluster = cluster.with(&flags).started();
     let node = &cluster.nodes[0];
     let rooms = ["a", "b", "t", "t1", "t2", "t3", "t4", "t5", "u"];

@@ -94,7 +94,10 @@ fn rejects_invalid_arguments() {
 fn a_node_checks_its_rules_at_startup() {
     let check = |rules: &str| {
         let file = TomlFile::new("access-checked", rules);
-        output(ringpost("serve --check --id n1 --insecure-users --access").arg(&file.0))
+        output(
+            ringpost("serve --check --id n1 --data-dir none --insecure-users --access")
+                .arg(&file.0),
+        )
     };
     let (code, text, _) = check("[[room]]\nname = \"a\"");
     assert_eq!(code, 0);

@@ -32,7 +32,7 @@ impl Drop for Secret {
     }
 }
 
-const CHECK: &str = "serve --check --id n1 --insecure-users";
+const CHECK: &str = "serve --check --id n1 --data-dir none --insecure-users";
 
 #[test]
 fn an_invalid_file_is_reported_with_its_flag() {
@@ -63,7 +63,8 @@ fn an_invalid_file_is_reported_with_its_flag() {
         error.contains("--peer-ca") && error.contains("no certificate"),
         "{error}"
     );
-    let mut command = ringpost("serve --id n1 --insecure-users --peer-listen 127.0.0.1:0");
+    let mut command =
+        ringpost("serve --id n1 --data-dir none --insecure-users --peer-listen 127.0.0.1:0");
     command.arg("--cluster-secret-file").arg(&short.0);
     let (code, _, error) = output(&mut command);
     assert_eq!(code, 2, "the node should also fail to start: {error}");

@@ -22,7 +22,7 @@ impl Drop for TomlFile {
     }
 }
 
-const CHECK: &str = "serve --check --id n1 --insecure-users";
+const CHECK: &str = "serve --check --id n1 --data-dir none --insecure-users";
 
 #[test]
 fn help_has_an_example_for_each_command_and_a_default_for_each_flag() {
@@ -85,7 +85,7 @@ fn prints_the_package_version() {
 
 #[test]
 fn warns_about_unknown_variables_unless_set_by_kubernetes() {
-    let mut command = ringpost("serve --check --id n1 --insecure-users");
+    let mut command = ringpost("serve --check --id n1 --data-dir none --insecure-users");
     command
         .env("RINGPOST_SEED", "a:1")
         .env("RINGPOST_PORT", "tcp://10.0.0.1:7001");
@@ -112,7 +112,7 @@ fn flags_override_the_environment_which_overrides_the_file() {
          seeds = ['127.0.0.1:7101', 'localhost:7102']\ninsecure_users = true\n",
     );
     let (code, text, error) = output(
-        ringpost("serve --check --weight 4 --config")
+        ringpost("serve --check --data-dir none --weight 4 --config")
             .arg(&file.0)
             .env("RINGPOST_WEIGHT", "3")
             .env("RINGPOST_REBALANCE_RATE", "50"),
@@ -177,7 +177,7 @@ fn invalid_settings_exit_with_code_2_and_a_one_line_error() {
     for (line, words) in [
         ("serve", "--id|required"),
         (
-            "serve --id n1",
+            "serve --id n1 --data-dir none",
             "--insecure-users|--jwt-keys|--jwt-secret-file",
         ),
         ("serve --id n/1 --insecure-users", "--id = n/1|A-Z"),

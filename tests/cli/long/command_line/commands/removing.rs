@@ -63,7 +63,7 @@ fn a_live_member_hands_off_its_replicas_and_exits() {
 
 #[test]
 fn and_higher_removes_nodes_stopped_by_a_scale_down() {
-    let mut cluster = Cluster::reserve(5).with_disks("100ms").started();
+    let mut cluster = Cluster::reserve(5).with_disks("auto").started();
     let user = cluster.user_of(3, "bob");
     cluster.nodes[0].post_numbered(&json!({"user": user}), 0..3);
     for node in cluster.nodes[3..].iter_mut().rev() {
@@ -87,7 +87,7 @@ fn and_higher_removes_nodes_stopped_by_a_scale_down() {
 
 #[test]
 fn and_higher_keeps_waiting_if_the_queried_node_exits() {
-    let mut cluster = Cluster::reserve(3).with_disks("100ms").started();
+    let mut cluster = Cluster::reserve(3).with_disks("auto").started();
     let line = format!(
         "remove --and-higher n3 --node http://{}",
         cluster.nodes[2].admin

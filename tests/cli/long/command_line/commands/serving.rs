@@ -21,8 +21,8 @@ impl Serving {
 
     fn command(extra_flags: &str) -> Command {
         let line = format!(
-            "serve --id n1 --insecure-users --listen 127.0.0.1:0 --peer-listen 127.0.0.1:0 \
-             --admin-listen 127.0.0.1:0 {extra_flags}"
+            "serve --id n1 --data-dir none --insecure-users --listen 127.0.0.1:0 \
+             --peer-listen 127.0.0.1:0 --admin-listen 127.0.0.1:0 {extra_flags}"
         );
         ringpost(&line)
     }
@@ -87,7 +87,7 @@ fn a_node_survives_closed_stdout_and_stderr() {
     let cluster = Cluster::reserve(1);
     let port = cluster.nodes[0].listen;
     let mut command = ringpost(&format!(
-        "serve --id n1 --insecure-users --listen {port} --peer-listen 127.0.0.1:0 \
+        "serve --id n1 --data-dir none --insecure-users --listen {port} --peer-listen 127.0.0.1:0 \
          --admin-listen 127.0.0.1:0 --drain-timeout 1s"
     ));
     let mut child = command
@@ -117,8 +117,8 @@ fn a_port_in_use_is_reported_with_exit_code_1() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let taken = listener.local_addr().unwrap();
     let line = format!(
-        "serve --id n1 --insecure-users --peer-listen 127.0.0.1:0 --admin-listen 127.0.0.1:0 \
-         --listen {taken}"
+        "serve --id n1 --data-dir none --insecure-users --peer-listen 127.0.0.1:0 \
+         --admin-listen 127.0.0.1:0 --listen {taken}"
     );
     let (code, out, error) = output(&mut ringpost(&line));
     assert_eq!((code, out.as_str()), (1, ""), "{error}");
@@ -156,7 +156,8 @@ fn notifies_systemd_when_waiting_ready_and_draining() {
     );
     drop(seed);
     let _seed = Serving::run(&mut ringpost(&format!(
-        "serve --id n2 --insecure-users --listen 127.0.0.1:0 --peer-listen {address} --admin-listen 127.0.0.1:0"
+        "serve --id n2 --data-dir none --insecure-users --listen 127.0.0.1:0 \
+         --peer-listen {address} --admin-listen 127.0.0.1:0"
     )));
     let mut last = next_notification(&socket);
     while last.starts_with("STATUS=") {

@@ -44,6 +44,7 @@ fn the_image_exposes_the_node_ports_and_has_a_health_check() {
     let mut variables = variables();
     for (name, value) in [
         ("RINGPOST_ID", "n1"),
+        ("RINGPOST_DATA_DIR", "/var/lib/ringpost"),
         ("RINGPOST_ADVERTISE_URL", "ws://n1:7001"),
         ("RINGPOST_ADVERTISE_PEER", "n1:7101"),
         ("RINGPOST_INSECURE_PEERS", "true"),

@@ -154,7 +154,7 @@ fn assert_job_completes_scale_down(
         (*id).clone_into(&mut node.id);
     }
     // Longer than the test, so that only a removal can trigger re-replication.
-    let cluster = cluster.with_disks("100ms").with(&["--repair-after", "1h"]);
+    let cluster = cluster.with_disks("auto").with(&["--repair-after", "1h"]);
     let mut cluster = cluster.started();
     let mut sent = 0;
     let mut send_to_all = |at: &Node| {

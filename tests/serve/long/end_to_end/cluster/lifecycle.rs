@@ -111,7 +111,7 @@ fn sighup_during_startup_does_not_kill_the_node() {
 
 #[test]
 fn connections_are_rejected_while_the_data_directory_loads() {
-    let cluster = Cluster::reserve(1).with_disks("100ms");
+    let cluster = Cluster::reserve(1).with_disks("auto");
     let node = &cluster.nodes[0];
     let directory = cluster.directory.join("n1");
     fs::create_dir_all(&directory).unwrap();
@@ -151,7 +151,7 @@ fn a_drain_disconnects_no_client_while_others_are_still_moving() {
 #[test]
 fn a_drain_timeout_is_logged() {
     let cluster = Cluster::reserve(3).with(&["--drain-timeout", "2s"]);
-    let mut cluster = cluster.with_disks("100ms").started();
+    let mut cluster = cluster.with_disks("auto").started();
     cluster.wait_settled(3 * TIMEOUT);
     for node in &mut cluster.nodes[1..] {
         node.signal(Signal::Stop);

@@ -111,7 +111,7 @@ def start_node():
     # Keep only a room's latest messages in memory, so that older search hits come from the archive.
     Path("access.toml").write_text('[[room]]\nname = "short:*"\nmessages = 5\n')
     flags = f"""
-        --id n1 --listen {IP}:0 --peer-listen {IP}:0 --admin-listen {IP}:0 --access access.toml
+        --id n1 --data-dir none --listen {IP}:0 --peer-listen {IP}:0 --admin-listen {IP}:0 --access access.toml
         --jwt-secret-file secret --api-keys-file secret --postgres-url-file postgres-url --archive
         --webhook-secret-file secret --webhook-url {receiver_url}/events --webhook-events unread,changed --unread-after 1s
     """

@@ -24,7 +24,7 @@ fn every_toml_file_is_a_valid_configuration() {
                 .join(format!("docs-{}-{name}", std::process::id()));
             fs::write(&path, &block.text).expect("a writable file");
             let mut command = Command::new(built_binary());
-            command.args(["serve", "--check"]);
+            command.args(["serve", "--check", "--data-dir=none"]);
             if block.text.contains("[[room]]") {
                 let backend = "--access-url http://127.0.0.1:9/ --webhook-secret-file";
                 command.args(["--id", "n1", "--insecure-users", "--anonymous"]);

@@ -312,7 +312,7 @@ fn a_durable_node_is_expected_back_after_sigterm_and_its_data_is_not_copied() {
     let cluster = Cluster::reserve(3)
         .with(&LONG_TIMEOUT)
         .with(&["--repair-after", "10m"]);
-    let mut cluster = cluster.with_disks("100ms").started();
+    let mut cluster = cluster.with_disks("auto").started();
     send_to_all(&cluster.nodes[0], "before", 2);
     let positions = read_all(&cluster.nodes[0], "before");
     let held = |cluster: &Cluster| {
@@ -366,7 +366,7 @@ fn nodes_starting_without_the_third_are_ready_while_repair_is_deferred() {
 fn cluster_with_temp_replicas(nodes: usize) -> Cluster {
     let flags = ["--repair-after", "10m", "--drain-timeout", "10m"];
     let cluster = Cluster::reserve(nodes).with(&LONG_TIMEOUT).with(&flags);
-    let mut cluster = cluster.with_disks("100ms").started();
+    let mut cluster = cluster.with_disks("auto").started();
     for id in ["old", "last"] {
         send_to_all(&cluster.nodes[0], id, 2);
     }

@@ -76,7 +76,7 @@ fn start_rivals(mut cluster: Cluster) -> Cluster {
 
 #[test]
 fn a_cluster_with_disks_is_displaced_only_by_an_operator_and_keeps_its_data() {
-    let cluster = start_rivals(separate(Cluster::reserve(2).with_disks("100ms")));
+    let cluster = start_rivals(separate(Cluster::reserve(2).with_disks("auto")));
     let (old, new) = (&cluster.nodes[0], &cluster.nodes[1]);
     assert_eq!(send(new, "early"), "unreachable");
     let status = command(new, &["status"]).0;
@@ -118,7 +118,7 @@ fn a_cluster_with_another_name_cannot_take_over() {
 
 #[test]
 fn a_node_with_another_partition_count_than_its_sqlite_archive_does_not_start() {
-    let mut cluster = separate(Cluster::reserve(2).with_disks("100ms"));
+    let mut cluster = separate(Cluster::reserve(2).with_disks("auto"));
     cluster.nodes[0].args.push("--partitions=512".into());
     start_first(&mut cluster);
     cluster.nodes[0].signal(Signal::Kill);
@@ -145,7 +145,7 @@ fn a_node_with_another_partition_count_than_its_sqlite_archive_does_not_start() 
 #[test]
 fn forward_pages_advance_through_the_messages_of_an_earlier_cluster() {
     const IDS: [&str; 3] = ["a", "b", "c"];
-    let mut cluster = separate(Cluster::reserve(2).with_disks("100ms"));
+    let mut cluster = separate(Cluster::reserve(2).with_disks("auto"));
     start_first(&mut cluster);
     for to in [json!({"room": "plain"}), json!({"user": "bob"})] {
         let batch = IDS.map(|id| json!({"from": "ann", "to": to, "id": id, "body": id}));
@@ -187,7 +187,7 @@ fn forward_pages_advance_through_the_messages_of_an_earlier_cluster() {
 
 #[test]
 fn a_node_with_its_own_sqlite_file_is_rejected() {
-    let cluster = Cluster::reserve(2).with_seeds(1).with_disks("100ms");
+    let cluster = Cluster::reserve(2).with_seeds(1).with_disks("auto");
     let mut cluster = cluster.with(&["--archive"]);
     cluster.start_in_order(&[0, 1]);
     cluster.nodes[0].wait_ready();
@@ -197,7 +197,7 @@ fn a_node_with_its_own_sqlite_file_is_rejected() {
 
 #[test]
 fn a_node_with_passive_rooms_does_not_start_without_its_archive() {
-    let cluster = Cluster::reserve(1).with_disks("100ms");
+    let cluster = Cluster::reserve(1).with_disks("auto");
     let flags = cluster.nodes[0].args.clone();
     let mut cluster = separate(cluster).with(&["--passivate-after=300ms"]);
     start_first(&mut cluster);
@@ -257,7 +257,7 @@ fn nothing_is_written_to_a_file_that_has_been_moved_away() {
 
 #[test]
 fn syncing_with_the_archive_does_not_keep_an_unused_cluster_from_joining_another() {
-    let cluster = Cluster::reserve(2).with_disks("100ms");
+    let cluster = Cluster::reserve(2).with_disks("auto");
     let (seeds, flags) = (cluster.seeds(), cluster.nodes[0].args.len());
     let mut cluster = separate(cluster);
     // Only the unused cluster has an archive.

@@ -70,7 +70,7 @@ fn assert_forbidden(node: &Node, target: &str) {
 
 #[test]
 fn each_message_needs_its_senders_permission_even_in_a_passive_room() {
-    let reserved = Cluster::reserve(1).with_disks("100ms");
+    let reserved = Cluster::reserve(1).with_disks("auto");
     let reserved = reserved.with(&["--archive", "--passivate-after", "300ms"]);
     let (cluster, _keys) = start(reserved, RULES);
     let node = &cluster.nodes[0];

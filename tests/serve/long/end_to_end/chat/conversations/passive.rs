@@ -34,7 +34,7 @@ impl Chat {
     }
 
     fn reserve(nodes: usize, passivate_after: &str) -> Cluster {
-        let cluster = Cluster::reserve(nodes).with_disks("100ms");
+        let cluster = Cluster::reserve(nodes).with_disks("auto");
         let file = cluster.directory.join("archive.db").display().to_string();
         cluster
             .with(&["--archive", "--sqlite-file", &file])

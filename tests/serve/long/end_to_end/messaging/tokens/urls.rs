@@ -218,7 +218,14 @@ fn issuers_keys_verify_only_its_own_tokens() {
     provider.respond("/realm", "200 OK", r#"{"realm":"ours"}"#);
     provider.publish(&[&shared], LONG_MAX_AGE);
     describe(&theirs);
-    let check = ["serve", "--check", "--id", "n1", "--jwt-keys", &ours];
+    let check = [
+        "serve",
+        "--check",
+        "--id=n1",
+        "--data-dir=none",
+        "--jwt-keys",
+        &ours,
+    ];
     let checked = Command::new(built_binary())
         .args(check)
         .output()

@@ -183,7 +183,7 @@ fn passive_conversations_and_removals_survive_a_failover_to_a_lagging_standby() 
 #[test]
 fn a_new_cluster_serves_every_conversation_after_all_nodes_and_disks_are_lost() {
     // Rooms stay active unless a member has more than four, so both kinds are lost.
-    let cluster = Cluster::reserve(3).with_disks("100ms");
+    let cluster = Cluster::reserve(3).with_disks("auto");
     let Some((mut cluster, database)) = with_archive(cluster.with(&["--max-rooms-per-user=4"]))
     else {
         return;
