@@ -16,6 +16,8 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsStream;
 use tokio_util::either::Either;
 
+use crate::util::key_file;
+
 /// A TCP connection, either plaintext (`Left`) or TLS (`Right`).
 pub type Socket = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 
@@ -89,7 +91,8 @@ impl RootCertificates {
 /// Parses one or more certificates from PEM. Errors never quote the input, which may also contain a
 /// private key.
 pub fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, &'static str> {
-    match CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>() {
+    let pem = pem_text(pem);
+    match CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<Vec<_>, _>>() {
         Ok(certificates) if !certificates.is_empty() => Ok(certificates),
         _ => Err("it has no certificate in PEM format"),
     }
@@ -97,7 +100,14 @@ pub fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, &'static
 
 /// Parses the first private key from PEM. Errors never quote the input.
 pub fn private_key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, &'static str> {
-    PrivateKeyDer::from_pem_slice(pem).map_err(|_| "it has no private key in PEM format")
+    PrivateKeyDer::from_pem_slice(pem_text(pem).as_bytes())
+        .map_err(|_| "it has no private key in PEM format")
+}
+
+/// Starts each block on its own line. Otherwise, the parser silently skips a block that was
+/// appended to a file without a final newline.
+fn pem_text(file: &[u8]) -> String {
+    key_file::document(file).replace("----------BEGIN ", "-----\n-----BEGIN ")
 }
 
 /// An error loading the system's root certificates.
@@ -239,6 +249,16 @@ mod tests {
         ca: "--ca",
         plain: "ws:// or http://",
     };
+
+    #[test]
+    fn every_certificate_of_concatenated_files_is_read() {
+        let block = |data| {
+            format!("\u{feff}-----BEGIN CERTIFICATE-----\r\n{data}\r\n-----END CERTIFICATE-----")
+        };
+        let file = block("AQ==") + &block("Ag==");
+        let found = certificates(file.as_bytes()).unwrap();
+        assert_eq!(found, [vec![1_u8], vec![2]].map(CertificateDer::from));
+    }
 
     #[test]
     fn explains_common_handshake_errors() {

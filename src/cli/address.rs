@@ -2,12 +2,13 @@
 
 use super::outcome::{Failure, rejected};
 use clap::Args;
+use ringpost_base::config::read_file;
+use ringpost_base::util::key_file;
 use ringpost_client::{Error, RootCertificates, Target, Token};
 
 /// Loads the PEM file given by `--ca`.
 pub fn root_certificates(path: &str) -> Result<RootCertificates, Failure> {
-    let pem =
-        std::fs::read(path).map_err(|error| rejected(format!("it cannot be read ({error})")))?;
+    let pem = read_file(path.as_ref(), key_file::BYTES_MAX).map_err(rejected)?;
     RootCertificates::from_pem(&pem).map_err(rejected)
 }
 

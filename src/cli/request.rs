@@ -1,6 +1,7 @@
 //! The one-shot commands `locate` and `health`, and the HTTP helpers that other commands
 //! use to call a node.
 
+use std::fmt::Display;
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -9,7 +10,9 @@ use bytes::Bytes;
 use hyper::Request;
 use hyper::header::HeaderValue;
 use hyper::http::request::Builder;
+use ringpost_base::config::read_file;
 use ringpost_base::util::json::parse_value;
+use ringpost_base::util::key_file;
 use ringpost_client::{Target, Token, http, percent_encode};
 use serde_json::Value;
 use tokio::time::timeout;
@@ -105,12 +108,13 @@ pub async fn health(args: HealthArgs) -> CommandResult {
 
 /// Builds an `Authorization` header from the first API key in a file.
 pub fn authorization(path: &Path) -> Result<HeaderValue, Failure> {
-    let text = std::fs::read_to_string(path);
-    let path = path.display();
-    let text = text.map_err(|error| format!("--api-key-file = {path}: {error}"))?;
-    let key = text.split_whitespace().next().unwrap_or_default();
+    let reject = |error: &dyn Display| format!("--api-key-file = {}: {error}", path.display());
+    let file = read_file(path, key_file::BYTES_MAX).map_err(|error| reject(&error))?;
+    let keys = key_file::secrets(&file).map_err(|error| reject(&error))?;
+    // In a node's own file, a scope may follow the key.
+    let key = keys[0].text.split_whitespace().next().unwrap_or_default();
     let key = Token::from(key).authorization();
-    key.map_err(|error| format!("--api-key-file = {path}: {error}").into())
+    key.map_err(|error| reject(&error).into())
 }
 
 /// Parses a response body as JSON. `node` is only used in the error message.

@@ -12,7 +12,8 @@ use hyper::body::Incoming;
 use hyper::header::{AUTHORIZATION, CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, HOST};
 use hyper::{Method, Request, Response, StatusCode, Uri};
 use ringpost_base::config::ConfigError;
-use ringpost_net::credentials::files::read_bearer_secret;
+use ringpost_base::util::key_file;
+use ringpost_net::credentials::files::LoadedFile;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
@@ -44,7 +45,8 @@ impl HandoffRoute {
             return Ok(None);
         };
         let secret = match &config.handoff_secret_file {
-            Some(file) => read_bearer_secret("handoff-secret-file", file)?,
+            Some(path) => LoadedFile::read(("handoff-secret-file", path))
+                .parse(|file| key_file::secret(file)?.into_bearer())?,
             None => random_text(),
         };
         let leaving = Allowance::default();

@@ -5,6 +5,7 @@ pub mod forwarded;
 pub mod headers;
 pub mod hidden;
 pub mod json;
+pub mod key_file;
 pub mod lock;
 pub mod map;
 pub mod networks;

@@ -2,10 +2,18 @@
 
 use ring::digest::{self, SHA256};
 use ringpost_base::config::NodeConfig;
+use ringpost_base::util::key_file::{self, Secret, SecretError};
 
-use super::files::{Files, Loaded, SecretsError, secrets};
+use super::files::{Files, Loaded};
 
-const KEY_CHARS_MIN: usize = 16;
+/// An invalid file of API keys. The messages never include its contents.
+#[derive(Debug, thiserror::Error)]
+enum ApiKeysError {
+    #[error(transparent)]
+    Secret(#[from] SecretError),
+    #[error("line {line} has a space; only `read-only`, `metrics` or a # comment may follow a key")]
+    UnknownScope { line: usize },
+}
 
 /// What a key may access. Each variant includes the permissions of those before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -29,28 +37,18 @@ impl ApiKeys {
 
     /// Parses a file with one key per line, optionally followed by `read-only` or `metrics`. Errors
     /// never include the file's contents.
-    pub fn parse(file: &[u8]) -> Result<Self, SecretsError> {
+    fn parse(file: &[u8]) -> Result<Self, ApiKeysError> {
         let mut keys = Vec::new();
-        let kind = "key";
-        let chars_min = KEY_CHARS_MIN;
-        for (line, text) in secrets(file, kind, chars_min)? {
-            let (key, scope) = text.split_once([' ', '\t']).unwrap_or((text, ""));
+        for Secret { line, text } in key_file::secrets(file)? {
+            let (key, scope) = text.split_once([' ', '\t']).unwrap_or((&text, ""));
             let permissions = match scope.trim_start() {
                 "" => KeyPermissions::All,
                 "read-only" => KeyPermissions::ReadOnly,
                 "metrics" => KeyPermissions::Metrics,
-                _ => return Err(SecretsError::UnknownScope { line }),
+                _ => return Err(ApiKeysError::UnknownScope { line }),
             };
-            if !key.bytes().all(|byte| byte.is_ascii_graphic()) {
-                return Err(SecretsError::NotForHeader { line });
-            }
-            if key.len() < chars_min {
-                return Err(SecretsError::TooShort {
-                    line,
-                    chars_min,
-                    kind,
-                });
-            }
+            let text = key.to_owned();
+            let key = Secret { line, text }.into_bearer()?;
             keys.push((digest::digest(&SHA256, key.as_bytes()), permissions));
         }
         Ok(Self(keys))
@@ -114,9 +112,9 @@ mod tests {
                 .expect("the file should be rejected")
                 .to_string();
             assert!(reason.contains(words), "{reason}");
-            assert!(!reason.contains("secret"), "{reason}");
+            assert!(!reason.contains("secret-"), "{reason}");
         };
-        rejected(b" \n", "no key");
+        rejected(b" \n", "it is empty");
         rejected(b"long-enough-0123456789\nsecret-15-chars", "line 2");
         rejected("secret-with-an-\u{e9}-0123456".as_bytes(), "visible ASCII");
         rejected(b"secret-with-a gap-012345", "read-only");

@@ -7,6 +7,7 @@ use std::path::Path;
 
 use ringpost_base::config::{ConfigError, NodeConfig, read_file};
 use ringpost_base::tls::{certificates, crypto_provider};
+use ringpost_base::util::key_file;
 use rustls::pki_types::{CertificateDer, TrustAnchor, UnixTime};
 use webpki::{EndEntityCert, Error, KeyUsage};
 
@@ -41,7 +42,7 @@ pub fn check_certificates(config: &NodeConfig) -> Result<(), ConfigError> {
 }
 
 fn read(path: &Path) -> Vec<CertificateDer<'static>> {
-    let pem = read_file(path, 1024 * 1024).unwrap_or_default();
+    let pem = read_file(path, key_file::BYTES_MAX).unwrap_or_default();
     certificates(&pem).unwrap_or_default()
 }
 

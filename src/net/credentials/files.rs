@@ -12,6 +12,7 @@ use arc_swap::ArcSwap;
 use futures_util::future::join_all;
 use ringpost_base::config::{ConfigError, FileError, read_file};
 use ringpost_base::metrics::shared::SharedMetrics;
+use ringpost_base::util::key_file;
 use tokio::sync::watch;
 use tokio::time::MissedTickBehavior;
 
@@ -34,8 +35,9 @@ pub struct LoadedFile {
 }
 
 impl LoadedFile {
-    fn read((key, path): (&'static str, &PathBuf)) -> Self {
-        let (path, content) = (path.clone(), read_file(path, 1024 * 1024));
+    /// Reads the file at `path`, for the setting named `key`.
+    pub fn read((key, path): (&'static str, &PathBuf)) -> Self {
+        let (path, content) = (path.clone(), read_file(path, key_file::BYTES_MAX));
         Self { key, path, content }
     }
 
@@ -170,84 +172,6 @@ impl FileGroup {
     }
 }
 
-/// An invalid file of secrets. The messages never include its contents. Line numbers start at 1.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum SecretsError {
-    #[error("it is not UTF-8 text")]
-    NotText,
-    #[error("it contains no {kind}; generate one with `openssl rand -hex 32`")]
-    Empty { kind: &'static str },
-    #[error(
-        "line {line} has fewer than {chars_min} characters; generate a {kind} with `openssl rand -hex 32`"
-    )]
-    TooShort {
-        line: usize,
-        chars_min: usize,
-        kind: &'static str,
-    },
-    #[error(
-        "line {line} has characters that an HTTP header cannot contain: only visible ASCII is allowed"
-    )]
-    NotForHeader { line: usize },
-    #[error("line {line} has a space; only `read-only` or `metrics` may follow a key")]
-    UnknownScope { line: usize },
-    #[error("line {line} is a second secret, but there must be only one")]
-    SecondSecret { line: usize },
-}
-
-/// Reads a file with the one secret that this node sends as a bearer token.
-pub fn read_bearer_secret(key: &'static str, path: &PathBuf) -> Result<String, ConfigError> {
-    const CHARS_MIN: usize = 16;
-    LoadedFile::read((key, path)).parse(|file| {
-        let kind = "secret";
-        let mut lines = secrets(
-            file.strip_prefix("\u{feff}".as_bytes()).unwrap_or(file),
-            kind,
-            0,
-        )?;
-        lines.retain(|(_, text)| !text.starts_with('#'));
-        match lines[..] {
-            [] => Err(SecretsError::Empty { kind }),
-            [(line, text)] if text.len() < CHARS_MIN => Err(SecretsError::TooShort {
-                line,
-                chars_min: CHARS_MIN,
-                kind,
-            }),
-            [(line, text)] if !text.bytes().all(|it| it == b' ' || it.is_ascii_graphic()) => {
-                Err(SecretsError::NotForHeader { line })
-            }
-            [(_, text)] => Ok(text.to_owned()),
-            [_, (line, _), ..] => Err(SecretsError::SecondSecret { line }),
-        }
-    })
-}
-
-/// Parses a file with one secret per line, and returns each secret with its line number. Blank
-/// lines and surrounding whitespace are ignored. `kind` is what to call a secret in error messages.
-pub(super) fn secrets<'a>(
-    file: &'a [u8],
-    kind: &'static str,
-    chars_min: usize,
-) -> Result<Vec<(usize, &'a str)>, SecretsError> {
-    let text = std::str::from_utf8(file).map_err(|_| SecretsError::NotText)?;
-    let lines = (1..).zip(text.lines().map(str::trim));
-    let secrets: Vec<_> = lines.filter(|(_, line)| !line.is_empty()).collect();
-    if secrets.is_empty() {
-        return Err(SecretsError::Empty { kind });
-    }
-    match secrets
-        .iter()
-        .find(|(_, secret)| secret.chars().count() < chars_min)
-    {
-        Some(&(line, _)) => Err(SecretsError::TooShort {
-            line,
-            chars_min,
-            kind,
-        }),
-        None => Ok(secrets),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -262,9 +186,9 @@ mod tests {
         let mut files = Files::default();
         for path in &paths {
             std::fs::write(path, SECRET).unwrap();
-            let count = |file: &[u8]| secrets(file, "secret", 32).map(|all| all.len());
+            let parse = |file: &[u8]| key_file::secret(file)?.at_least(32);
             files
-                .load([("secret", path)], move |files| files[0].parse(count))
+                .load([("secret", path)], move |files| files[0].parse(parse))
                 .unwrap();
         }
         let metrics = SharedMetrics::default();
@@ -282,28 +206,5 @@ mod tests {
         });
         std::fs::remove_dir_all(directory).unwrap();
         assert_eq!(stale, [0, 1, 1, 2, 1]);
-    }
-
-    #[test]
-    fn each_line_is_a_secret_with_a_minimum_length() {
-        let two = format!("\n  {SECRET}\r\n\n{SECRET}x\n");
-        let longer = format!("{SECRET}x");
-        let parse_secrets = |file| secrets(file, "secret", 32);
-        let found = parse_secrets(two.as_bytes()).unwrap();
-        assert_eq!(found, [(2, SECRET), (4, longer.as_str())]);
-        let short = format!("{SECRET}\n{}", &SECRET[1..]);
-        let rejected = parse_secrets(short.as_bytes()).unwrap_err().to_string();
-        assert!(
-            rejected.contains("line 2") && rejected.contains("32"),
-            "{rejected}"
-        );
-        assert!(!rejected.contains(&SECRET[1..]), "{rejected}");
-        assert!(
-            parse_secrets(b"\n \n")
-                .unwrap_err()
-                .to_string()
-                .contains("no secret")
-        );
-        assert!(parse_secrets(b"\xff").is_err());
     }
 }

@@ -22,6 +22,7 @@ use ring::hmac;
 use ringpost_base::config::{ConfigError, NodeConfig, PeerAuthConfig};
 use ringpost_base::id::NodeId;
 use ringpost_base::tls::{certificates, crypto_provider, private_key};
+use ringpost_base::util::key_file::{self, SecretError};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor};
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls13_signature};
@@ -39,7 +40,7 @@ use x509_parser::error::X509Error;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::FromDer as _;
 
-use super::files::{Files, Loaded, LoadedFile, Reloadable, SecretsError, secrets};
+use super::files::{Files, Loaded, LoadedFile, Reloadable};
 
 const ALPN: &[u8] = b"h2";
 /// Minimum secret length, in characters. Secrets must be random, because anyone who can connect to
@@ -146,7 +147,7 @@ pub struct Credentials {
 #[derive(Debug, thiserror::Error)]
 enum DeriveError {
     #[error(transparent)]
-    Secrets(#[from] SecretsError),
+    Secrets(#[from] SecretError),
     #[error("cannot generate a certificate ({0})")]
     Certificate(#[from] rcgen::Error),
     #[error(transparent)]
@@ -232,12 +233,12 @@ impl Credentials {
     fn from_secret(file: &[u8], cluster: &str, node: &NodeId) -> Result<Self, DeriveError> {
         let mut roots = RootCertStore::empty();
         let mut own = None;
-        for (_, secret) in secrets(file, "secret", SECRET_CHARS_MIN)? {
-            let (root, ca) = derive_ca(secret, cluster)?;
+        for secret in key_file::secrets(file)? {
+            let (root, ca) = derive_ca(&secret.at_least(SECRET_CHARS_MIN)?, cluster)?;
             roots.add(root)?;
             own.get_or_insert(ca);
         }
-        let own = own.ok_or(SecretsError::Empty { kind: "secret" })?;
+        let own = own.ok_or(SecretError::Empty)?;
         let (certificate, key) = issue(&own, node)?;
         Ok(Self::new(roots, vec![certificate], key)?)
     }

@@ -17,6 +17,7 @@ use arc_swap::ArcSwap;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use ringpost_base::config::ConfigError;
+use ringpost_base::util::key_file;
 use ringpost_base::util::lock::locked;
 use ringpost_common::config::UserAuthConfig;
 use ringpost_messaging::auth::login::provider::{Schedule, WAIT_MAX};
@@ -81,10 +82,14 @@ impl TokenKeys {
         let files = files.load(keys.chain(secrets), |files| {
             let mut keyring = Keyring::default();
             for file in files {
-                file.parse(|content| match file.key {
-                    KEYS => keyring.add_file(content),
-                    _ => keyring.add_secret(content.trim_ascii_end()),
-                })?;
+                if file.key == KEYS {
+                    file.parse(|content| keyring.add_file(content))?;
+                } else {
+                    let secret = file.parse(key_file::secret_bytes)?;
+                    keyring
+                        .add_secret(&secret)
+                        .map_err(|error| file.reject(error.to_string()))?;
+                }
             }
             Ok(keyring)
         })?;

@@ -3,27 +3,26 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 use ringpost_base::config::read_file;
+use ringpost_base::util::key_file::{self, SecretError};
 
 use super::{ConfigError, WebhookConfig};
 
 impl WebhookConfig {
-    const SECRET_BYTES_MAX: u64 = 4096;
-
     /// Reads and decodes the signing key from [`Self::secret_file`].
     ///
     /// # Errors
     ///
-    /// Returns an error if the file is not configured, unreadable, empty or not base64.
+    /// Returns an error if the file is not configured, unreadable or empty, or if it does not
+    /// contain one secret in base64.
     pub fn secret(&self) -> Result<Vec<u8>, ConfigError> {
         let path = self.secret_file.clone().unwrap_or_default();
-        let reason = match read_file(&path, Self::SECRET_BYTES_MAX) {
+        let reason = match read_file(&path, key_file::BYTES_MAX) {
             _ if self.secret_file.is_none() => {
                 "it is required with --webhook-url and --access-url".to_owned()
             }
-            Ok(text) => match decode(&text) {
-                None => "it is not base64".to_owned(),
-                Some(key) if key.is_empty() => "it is empty".to_owned(),
-                Some(key) => return Ok(key),
+            Ok(file) => match decode(&file) {
+                Ok(key) => return Ok(key),
+                Err(error) => error.to_string(),
             },
             Err(error) => error.to_string(),
         };
@@ -39,14 +38,37 @@ impl WebhookConfig {
     }
 }
 
+#[derive(Debug, thiserror::Error)]
+enum DecodeError {
+    #[error(transparent)]
+    File(#[from] SecretError),
+    /// The decoder's error is discarded because it would quote part of the secret.
+    #[error("it is not base64")]
+    NotBase64,
+}
+
 /// Decodes a secret in the Standard Webhooks format: base64 with an optional `whsec_` prefix.
-///
-/// The decoder's error is discarded because it would quote part of the secret.
-fn decode(file: &[u8]) -> Option<Vec<u8>> {
-    // OpenSSL wraps long output across lines.
-    let text: String = str::from_utf8(file).ok()?.trim().lines().collect();
-    let encoded = text.strip_prefix("whsec_").unwrap_or(&text);
-    STANDARD_NO_PAD.decode(encoded.trim_end_matches('=')).ok()
+fn decode(file: &[u8]) -> Result<Vec<u8>, DecodeError> {
+    let secrets = key_file::secrets(file)?;
+    let mut lines: Vec<_> = secrets.iter().map(|secret| &*secret.text).collect();
+    lines[0] = lines[0].strip_prefix("whsec_").unwrap_or(lines[0]);
+    if let Some(second) = secrets.get(1).filter(|_| !is_wrapped(&lines)) {
+        return Err(SecretError::SecondSecret { line: second.line }.into());
+    }
+    match STANDARD_NO_PAD.decode(lines.concat().trim_end_matches('=')) {
+        Ok(key) if key.is_empty() => Err(SecretError::Empty.into()),
+        key => key.map_err(|_| DecodeError::NotBase64),
+    }
+}
+
+/// Returns whether the lines are one secret that `openssl` or `base64` has wrapped, at 64 or 76
+/// columns. Lines of equal length are more likely to be an old secret and a new one.
+fn is_wrapped(lines: &[&str]) -> bool {
+    let Some((last, full)) = lines.split_last() else {
+        return false;
+    };
+    let fits = |width| last.len() < width && full.iter().all(|line| line.len() == width);
+    fits(64) || fits(76)
 }
 
 #[cfg(test)]
@@ -75,9 +97,16 @@ mod tests {
 
     #[test]
     fn decodes_the_secret_file() {
-        for text in ["YSBrZXk=\n", "whsec_YSBrZXk= \r\n", "YSBrZXk", "YSBr\nZXk="] {
+        for text in [
+            "YSBrZXk=\n",
+            "whsec_YSBrZXk= \r\n",
+            "YSBrZXk",
+            "\u{feff}# shop\nYSBrZXk= # May\n",
+        ] {
             assert_eq!(secret("decoded", text.as_bytes()).unwrap(), b"a key");
         }
+        let wrapped = format!("whsec_{}\nAAAA\n", "A".repeat(64));
+        assert_eq!(secret("wrapped", wrapped.as_bytes()).unwrap(), [0; 51]);
     }
 
     #[test]
@@ -86,7 +115,12 @@ mod tests {
             (secret("words", b"xx is a word"), "it is not base64"),
             (secret("prefix", b"whsec_"), "it is empty"),
             (secret("blank", b" \n"), "it is empty"),
-            (secret("long", &[b'x'; 4097]), "more than 4096"),
+            (secret("long", &vec![b'x'; 2 << 20]), "more than 1048576"),
+            (secret("two", b"xxxx\nxxxx\n"), "line 2 is a second secret"),
+            (
+                secret("hex", format!("{0}\n{0}", "x".repeat(64)).as_bytes()),
+                "second secret",
+            ),
             (secret_of(None), "required"),
             (secret_of(Some("/nowhere/at/all".into())), "cannot be read"),
         ] {

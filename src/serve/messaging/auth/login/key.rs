@@ -6,6 +6,7 @@
 use jsonwebtoken::jwk::{AlgorithmParameters, EllipticCurve, Jwk, KeyOperations, PublicKeyUse};
 use jsonwebtoken::{DecodingKey, DecodingKeyKind};
 use ringpost_base::util::json::parse_object;
+use ringpost_base::util::key_file;
 use serde::Deserialize as _;
 use serde_json::Value;
 use x509_parser::certificate::X509Certificate;
@@ -102,11 +103,11 @@ impl KeySet {
 
     /// Parses a key file in PEM or JSON format. The result contains at least one key.
     pub(super) fn from_file(file: &[u8]) -> Result<Self, KeyError> {
-        let text = std::str::from_utf8(file).map_err(|_| KeyError::Format)?;
-        if text.trim_start().starts_with('{') {
-            return Self::from_json(file, None);
+        let text = key_file::document(file);
+        if text.starts_with('{') {
+            return Self::from_json(text.as_bytes(), None);
         }
-        let keys = parse_pem(text)?;
+        let keys = parse_pem(&text)?;
         Ok(Self {
             keys,
             ..Self::default()
