@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use super::outcome::{Failure, rejected};
 use clap::error::{ContextKind, ErrorKind};
 use clap::{Arg, ArgMatches, Command, CommandFactory as _, FromArgMatches as _};
-use ringpost_base::config::parts;
+use ringpost_base::config::{environment, parts};
 use toml::Value;
 
 use super::command::Cli;
@@ -26,6 +26,8 @@ const NODE_COMMANDS: &[NodeCommand] = &[
     #[cfg(feature = "serve")]
     super::serve::command::NODE_COMMAND,
 ];
+
+const NEEDS_A_VALUE: &str = "it needs a value";
 
 /// The effective command line, and the source of each of a node's settings.
 #[derive(Debug, Default)]
@@ -74,6 +76,7 @@ impl Settings {
             }
             matches = settings.matches()?;
             settings.values = values(&matches).unwrap_or_default();
+            settings.check_key_lists()?;
             for (key, advice) in command.required {
                 if !settings.values.contains_id(key) {
                     let flag = key.replace('_', "-");
@@ -95,6 +98,7 @@ impl Settings {
                 command = command.mut_subcommand(node.name, node.shorten_help);
             }
         }
+        let command = ignore_empty_variables(command);
         let error = match command.try_get_matches_from(self.argv.iter().chain(&self.tail)) {
             Ok(matches) => return Ok(matches),
             Err(error) => error,
@@ -113,6 +117,19 @@ impl Settings {
             });
         }
         std::process::exit(error.exit_code())
+    }
+
+    /// Rejects an empty variable that should name key files. clap rejects one that should name a
+    /// single file, but takes this one for an empty list.
+    fn check_key_lists(&self) -> Result<(), Failure> {
+        for arg in self.declared() {
+            let key = arg.get_id().as_str();
+            if environment::is_empty(variable(key)) && self.source(key) == Some(variable(key)) {
+                let flag = key.replace('_', "-");
+                return Err(rejected(self.rejection(&flag, "", NEEDS_A_VALUE)));
+            }
+        }
+        Ok(())
     }
 
     /// Appends each setting in the file that is not already set by a flag or environment variable.
@@ -176,7 +193,7 @@ impl Settings {
         } else if self.argv.iter().any(is_flag) {
             Some("flag".to_owned())
         } else {
-            std::env::var_os(&variable).map(|_| variable)
+            environment::is_set(key, &variable).then_some(variable)
         }
     }
 
@@ -231,7 +248,8 @@ impl Settings {
                 .any(|word| matches!(word, "port" | "service"));
             // A sidecar may share its environment with its app.
             let is_for_the_app = key == "handoff_secret";
-            if is_from_kubernetes || is_for_the_app || known.contains(&key) {
+            let is_unset = environment::is_empty(&name);
+            if is_from_kubernetes || is_for_the_app || is_unset || known.contains(&key) {
                 return None;
             }
             let advice = nearest(&key, &known).map_or_else(
@@ -282,6 +300,13 @@ impl Settings {
     }
 }
 
+/// Applies [`environment::ignore_if_empty`] to the flags of a command and all of its subcommands.
+fn ignore_empty_variables(command: Command) -> Command {
+    command
+        .mut_args(environment::ignore_if_empty)
+        .mut_subcommands(ignore_empty_variables)
+}
+
 /// Converts a TOML value to its command-line form, or returns `None` for an unsupported type. Array
 /// elements are terminated by NUL, so that they can contain commas.
 fn text(value: &Value) -> Option<String> {
@@ -320,7 +345,7 @@ fn rejected_value(error: &clap::Error) -> Option<(String, String, String)> {
         (ErrorKind::InvalidValue, Some(valid)) if !valid.is_empty() => {
             format!("it must be {}", valid.replace(", ", " or "))
         }
-        (ErrorKind::InvalidValue, _) => "it needs a value".to_owned(),
+        (ErrorKind::InvalidValue, _) => NEEDS_A_VALUE.to_owned(),
         _ => return None,
     };
     // clap includes the value placeholder, as in `--weight <N>`.

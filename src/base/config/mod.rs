@@ -8,6 +8,7 @@
 
 pub mod address;
 pub mod check;
+pub mod environment;
 pub mod memory;
 pub mod values;
 
@@ -197,11 +198,13 @@ pub fn configure_flags() -> impl FnMut(Arg) -> Arg {
             return arg;
         }
         let name = arg.get_id().to_string();
-        arg.long(name.replace('_', "-"))
+        let arg = arg
+            .long(name.replace('_', "-"))
             .env(format!("RINGPOST_{}", name.to_uppercase()))
             .display_order(order)
             .hide_default_value(true)
-            .hide_possible_values(true)
+            .hide_possible_values(true);
+        environment::ignore_if_empty(arg)
     }
 }
 

@@ -12,6 +12,7 @@ mod chat {
 }
 mod cli {
     pub mod dev;
+    pub mod variables;
 }
 mod cluster {
     pub mod map;
