@@ -148,13 +148,13 @@ pub fn socket_address(text: &str) -> Result<SocketAddr, ValueError> {
     text.parse().map_err(|_| ValueError::SocketAddress)
 }
 
-/// Splits a list value into its items.
+/// Splits a list value into its items, without the whitespace around them.
 ///
 /// Items are normally separated by commas. Those from a TOML array are NUL-terminated instead, so
 /// that they can contain commas.
 pub fn parts(text: &str) -> Vec<&str> {
     if let Some(array) = text.strip_suffix('\0') {
-        return array.split('\0').collect();
+        return array.split('\0').map(str::trim).collect();
     }
     let parts = text.split(',').map(str::trim);
     parts.filter(|part| !part.is_empty()).collect()
@@ -182,6 +182,7 @@ mod tests {
     fn lists_are_separated_by_commas() {
         assert_eq!(list::<String>(" a:1, b:2,").unwrap(), ["a:1", "b:2"]);
         assert!(list::<String>("").unwrap().is_empty());
+        assert_eq!(list::<String>(" a,b\0c \0").unwrap(), ["a,b", "c"]);
     }
 
     #[test]

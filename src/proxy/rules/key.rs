@@ -20,7 +20,10 @@ pub enum KeySource {
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("it must be query:NAME, header:NAME, cookie:NAME, or path:N for the Nth segment from 1")]
+#[error(
+    "it must be query:NAME, header:NAME, cookie:NAME, or path:N for the Nth segment from 1, with \
+     commas between several"
+)]
 pub struct InvalidSource;
 
 /// The request has different keys in one source. We cannot know which of them the app would use.
@@ -31,13 +34,19 @@ impl FromStr for KeySource {
     type Err = InvalidSource;
 
     fn from_str(text: &str) -> Result<Self, InvalidSource> {
-        let source = match text.split_once(':').filter(|(_, name)| !name.is_empty()) {
-            Some(("query", name)) => Some(Self::Query(name.to_owned())),
-            Some(("header", name)) => name.parse().ok().map(Self::Header),
-            Some(("cookie", name)) => Some(Self::Cookie(name.to_owned())),
-            Some(("path", number)) => number.parse().ok().map(Self::Path),
-            _ => None,
-        };
+        // Such a name is most likely several sources, which together would match no request.
+        let is_separator = |c: char| c.is_whitespace() || matches!(c, ';' | '&' | '=');
+        let parts = text
+            .split_once(':')
+            .map(|(kind, name)| (kind.trim(), name.trim()));
+        let source =
+            match parts.filter(|(_, name)| !name.is_empty() && !name.contains(is_separator)) {
+                Some(("query", name)) => Some(Self::Query(name.to_owned())),
+                Some(("header", name)) => name.parse().ok().map(Self::Header),
+                Some(("cookie", name)) => Some(Self::Cookie(name.to_owned())),
+                Some(("path", number)) => number.parse().ok().map(Self::Path),
+                _ => None,
+            };
         source.ok_or(InvalidSource)
     }
 }
@@ -241,6 +250,22 @@ mod tests {
             "/rooms/a%5Cb",
         ] {
             assert!(is_valid("path:2", path), "{path}");
+        }
+    }
+
+    #[test]
+    fn spaces_around_a_name_are_ignored_and_separators_within_it_are_rejected() {
+        for source in ["query:room", "header:room", "cookie:room", "path:2"] {
+            let spaced = format!(" {} ", source.replace(':', " : "));
+            assert_eq!(spaced.parse::<KeySource>().unwrap().to_string(), source);
+        }
+        for text in [
+            "query: ",
+            "query:a cookie:a",
+            "cookie:a;cookie:b",
+            "query:a=",
+        ] {
+            assert!(text.parse::<KeySource>().is_err(), "{text}");
         }
     }
 

@@ -690,7 +690,7 @@ pub enum RulesError {
     Rule { name: String, reason: String },
     /// An entry in `namespaces` is not a valid namespace.
     #[error(
-        "namespaces: {0:?} is not a namespace: use the part of a channel name before the colon, without a $"
+        "namespaces: {0:?} is not a namespace: use the part of a channel name before the colon, without a $ or stray spaces"
     )]
     Namespace(String),
 }

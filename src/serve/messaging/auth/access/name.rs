@@ -53,5 +53,11 @@ pub fn namespace(channel: &str) -> Option<&str> {
 
 /// Returns whether `name` is a valid namespace.
 pub fn is_namespace(name: &str) -> bool {
-    namespace(&format!("{name}{NAMESPACE_END}")) == Some(name)
+    is_clean(name) && namespace(&format!("{name}{NAMESPACE_END}")) == Some(name)
+}
+
+/// Returns whether a name in the rules file is not empty, and has neither whitespace around it nor
+/// control characters.
+pub fn is_clean(name: &str) -> bool {
+    !name.is_empty() && name.trim() == name && !name.contains(char::is_control)
 }

@@ -6,24 +6,36 @@
 
 use std::borrow::Cow;
 
-use super::Subject;
+use super::{Subject, name};
 
-/// A pattern contains an unknown placeholder. Holds the rest of the pattern, starting at the
-/// opening brace.
+/// A rule's pattern that would not match what it appears to.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is not a placeholder: only {{user}} and {{claim:NAME}} are supported")]
-pub struct UnknownPlaceholder(String);
+pub enum PatternError {
+    /// Holds the rest of the pattern, starting at the opening brace.
+    #[error("{0:?} is not a placeholder: only {{user}} and {{claim:NAME}} are supported")]
+    UnknownPlaceholder(String),
+    #[error("{0:?} is empty, or has a stray space or control character")]
+    Stray(String),
+}
 
-/// Checks that every opening brace starts a known placeholder.
-pub fn check(pattern: &str) -> Result<(), UnknownPlaceholder> {
+/// Checks that every opening brace starts a known placeholder, and that neither the pattern nor a
+/// claim's name starts or ends with a space. Such a space is not trimmed, because names may have
+/// one.
+pub fn check(pattern: &str) -> Result<(), PatternError> {
+    let mut is_clean = name::is_clean(pattern);
     let mut rest = pattern;
     while let Some(at) = rest.find('{') {
-        let Some((_, next)) = placeholder(&rest[at + 1..]) else {
-            return Err(UnknownPlaceholder(rest[at..].to_owned()));
+        let Some((name, next)) = placeholder(&rest[at + 1..]) else {
+            return Err(PatternError::UnknownPlaceholder(rest[at..].to_owned()));
         };
+        is_clean &= name.strip_prefix("claim:").is_none_or(name::is_clean);
         rest = next;
     }
-    Ok(())
+    if is_clean {
+        Ok(())
+    } else {
+        Err(PatternError::Stray(pattern.to_owned()))
+    }
 }
 
 /// Returns whether `pattern` matches `name`. Placeholders take their values from `subject`, or act

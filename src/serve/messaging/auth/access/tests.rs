@@ -425,6 +425,11 @@ fn parse_errors_identify_the_line_or_rule() {
             "needs check",
         ),
         ("room", "line 1"),
+        ("[[room]]\nname = 'staff:* '", "line 2: \"staff:* \" is"),
+        ("[[user]]\nname = ' bot-*'", "stray space"),
+        ("[[room]]\nname = 'team:{claim: team}'", "stray space"),
+        ("[[room]]\nname = ''", "is empty"),
+        ("namespaces = ['chat', ' news']", "\" news\" is not"),
     ] {
         let reason = Rules::parse(text).unwrap_err().to_string();
         assert!(reason.contains(expected), "{text}: {reason}");

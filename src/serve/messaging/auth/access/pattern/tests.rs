@@ -62,7 +62,7 @@ fn without_a_session_placeholders_match_any_characters() {
 
 #[test]
 fn rejects_misspelled_placeholders() {
-    for valid in ["", "*", "a{user}b", "{claim:team}-*", "a}b"] {
+    for valid in ["a b", "*", "a{user}b", "{claim:team}-*", "a}b"] {
         assert_eq!(check(valid), Ok(()), "{valid}");
     }
     for malformed in ["{usr}", "a{claim:}", "{user", "{claims:team}", "{{user}}"] {
