@@ -9,6 +9,7 @@ use std::sync::Arc;
 use ringpost_archive::postgres::PostgresLogin;
 use ringpost_base::config::ConfigError;
 use ringpost_base::tls::RootCertificates;
+use ringpost_base::util::key_file;
 use ringpost_common::config::Config;
 use ringpost_engine::token_keys::TokenKeys;
 use ringpost_messaging::auth::access::{Access, Rules};
@@ -76,11 +77,21 @@ impl Trust {
 }
 
 fn access(config: &Config, files: &mut Files) -> Loaded<Access> {
+    const NO_RULES: &str = "it is empty, or has only comments; to have no rules, write `room = []`";
     let is_open = config.insecure_users || config.insecure_optional_tokens;
     let clients_may_broadcast = config.clients_may_broadcast;
     let has_backend = config.access.url.is_some();
     let has_anonymous = config.users.anonymous;
-    let parse = move |file: &[u8]| {
+    let mut has_had_rules = false;
+    let mut parse = move |file: &[u8]| {
+        // A file is empty while it is being rewritten, and after a template has failed to render.
+        if key_file::document(file).is_empty() {
+            if has_had_rules {
+                return Err(NO_RULES.to_owned());
+            }
+            tracing::warn!("--access: {NO_RULES}");
+            return Ok(Rules::default());
+        }
         let text = std::str::from_utf8(file).map_err(|_| "it is not UTF-8 text")?;
         let rules = Rules::parse(text).map_err(|error| error.to_string())?;
         if rules.needs_backend() && !has_backend {
@@ -89,11 +100,15 @@ fn access(config: &Config, files: &mut Files) -> Loaded<Access> {
         for warning in rules.warnings(has_anonymous) {
             tracing::warn!("--access: {warning}");
         }
+        has_had_rules = true;
         Ok(rules)
     };
     let file = config.access.rules.iter().map(|path| (RULES, path));
     files.load(file, move |files| {
-        let rules = files.first().map(|file| file.parse(parse)).transpose()?;
+        let rules = files
+            .first()
+            .map(|file| file.parse(&mut parse))
+            .transpose()?;
         Ok(Access {
             rules: rules.unwrap_or_default(),
             is_open,
