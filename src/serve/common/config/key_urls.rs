@@ -6,21 +6,6 @@ use ringpost_base::config::address::{key_url, without_query};
 
 use super::{ConfigError, UserAuthConfig};
 
-/// Identity providers that sign all of their customers' tokens with the same keys, and whose URLs
-/// do not imply a per-customer issuer. Only the audience can tell these tokens apart.
-///
-/// Firebase's issuer, `securetoken.google.com/PROJECT`, is not listed because its URL identifies
-/// the project.
-const SHARED_KEY_DOMAINS: [&str; 7] = [
-    "googleapis.com",
-    "accounts.google.com",
-    "login.microsoftonline.com",
-    "login.windows.net",
-    "appleid.apple.com",
-    "facebook.com",
-    "token.actions.githubusercontent.com",
-];
-
 impl UserAuthConfig {
     /// Returns the `--jwt-keys` entries that are URLs.
     pub fn key_urls(&self) -> impl Iterator<Item = &str> {
@@ -32,32 +17,13 @@ impl UserAuthConfig {
         self.jwt_keys.iter().filter(|entry| as_url(entry).is_none())
     }
 
-    /// Rejects key URLs that are malformed, lack TLS, or would accept other customers' tokens.
+    /// Rejects key URLs that are malformed or lack TLS.
     pub(super) fn check_key_urls(&self) -> Result<(), ConfigError> {
         for url in self.key_urls() {
-            let rejection = |reason: String| ConfigError::new("jwt-keys", redacted(url), reason);
-            let host = key_url(url).map_err(|error| rejection(error.to_string()))?;
-            let host = format!(".{}", host.trim_end_matches('.').to_ascii_lowercase());
-            let is_shared = SHARED_KEY_DOMAINS
-                .iter()
-                .any(|domain| host.ends_with(&format!(".{domain}")));
-            if is_shared && self.audiences.is_empty() {
-                let reason = "this provider signs all of its customers' tokens with these keys, so \
-                              anyone could log in; set --jwt-audience to your project or \
-                              application ID";
-                return Err(rejection(reason.to_owned()));
-            }
+            key_url(url)
+                .map_err(|error| ConfigError::new("jwt-keys", redacted(url), error.to_string()))?;
         }
         Ok(())
-    }
-
-    /// Returns a warning if the node would accept tokens that a provider issued to other
-    /// applications.
-    pub fn audience_warning(&self) -> Option<&'static str> {
-        (self.key_urls().count() > 0 && self.audiences.is_empty()).then_some(
-            "--jwt-keys has a URL, but there is no --jwt-audience: tokens that this provider \
-             issued to other applications will also be accepted",
-        )
     }
 }
 
@@ -79,16 +45,9 @@ fn redacted(url: &str) -> String {
 mod tests {
     use super::*;
 
-    const FIREBASE: &str =
-        "https://www.googleapis.com/robot/v1/metadata/x509/securetoken@system.gserviceaccount.com";
-
-    fn check(url: &str, audiences: &[&str]) -> Result<(), ConfigError> {
+    fn check(url: &str) -> Result<(), ConfigError> {
         let users = UserAuthConfig {
             jwt_keys: vec!["keys.pem".into(), url.into()],
-            audiences: audiences
-                .iter()
-                .map(|&audience| audience.to_owned())
-                .collect(),
             ..UserAuthConfig::default()
         };
         assert_eq!(users.key_files().count(), 1);
@@ -102,7 +61,7 @@ mod tests {
             "http://localhost:1",
             "http://[::1]?a",
         ] {
-            assert!(check(url, &[]).is_ok(), "{url}");
+            assert!(check(url).is_ok(), "{url}");
         }
         for url in [
             "http://id.example/?key=hidden",
@@ -110,22 +69,8 @@ mod tests {
             "ftp://id.example",
             "https://me:hidden@id.example",
         ] {
-            let rejection = check(url, &[]).unwrap_err().to_string();
+            let rejection = check(url).unwrap_err().to_string();
             assert!(!rejection.contains("hidden"), "{rejection}");
         }
-    }
-
-    #[test]
-    fn shared_provider_keys_need_an_audience() {
-        for url in [FIREBASE, "https://Accounts.Google.com."] {
-            assert!(
-                check(url, &[])
-                    .unwrap_err()
-                    .reason
-                    .contains("--jwt-audience")
-            );
-            assert!(check(url, &["mine"]).is_ok());
-        }
-        assert!(check("https://securetoken.google.com/mine", &[]).is_ok());
     }
 }

@@ -380,13 +380,16 @@ pub struct UserAuthConfig {
 
     /// Comma-separated paths to HMAC secrets that verify tokens (HS256/384/512). Default: none
     ///
-    /// Each file contains one secret of at least 32 bytes. Trailing whitespace is ignored. Files
-    /// are reloaded when they change.
+    /// Each file contains one secret of at least 32 bytes, on a single line. Files are reloaded
+    /// when they change.
     #[arg(id = "jwt_secret_file", value_name = "FILE,...", value_parser = list::<PathBuf>,
           default_value = "")]
     pub jwt_secrets: std::vec::Vec<PathBuf>,
 
-    /// Comma-separated values to accept in a token's `aud` claim. Default: any audience
+    /// Comma-separated values to accept in a token's `aud` claim. Default: none
+    ///
+    /// If this is set, every token must have one of these audiences. Otherwise, a token that has an
+    /// audience is rejected, because it is meant for another application.
     #[arg(id = "jwt_audience", value_name = "NAME,...", value_parser = list::<String>,
           default_value = "")]
     pub audiences: std::vec::Vec<String>,

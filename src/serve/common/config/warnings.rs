@@ -31,9 +31,6 @@ impl Config {
         if self.insecure_optional_tokens {
             warn("--insecure-optional-tokens: anyone who can reach --listen can act as any user");
         }
-        if let Some(warning) = self.users.audience_warning() {
-            warn(warning);
-        }
         if self.users.has_logins() && self.allowed_origins.is_empty() {
             warn(
                 "--login-headers without --allowed-origins: any web page on a node's host, on any \

@@ -412,9 +412,6 @@ impl Node {
     fn spawn_key_fetchers(&self, fetchers: Vec<KeyFetcher>) {
         let config = &self.parts.router.config.node;
         let counters = self.parts.router.counters();
-        if let Some(warning) = config.users.audience_warning() {
-            tracing::warn!(node = %self.ready.id, "{warning}");
-        }
         let store = config
             .data_dir
             .as_ref()

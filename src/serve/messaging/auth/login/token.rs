@@ -140,8 +140,11 @@ pub enum TokenError {
     Expired,
     #[error("the token is not valid yet")]
     NotYet,
-    #[error("the token is not for this service (aud)")]
+    #[error("the token is not for this service (aud): it must have an audience in --jwt-audience")]
     Audience,
+    /// Contains the claim that names the audience.
+    #[error("the token has an audience ({0}); to accept it, set --jwt-audience to that value")]
+    UnexpectedAudience(&'static str),
     #[error("the token is not from an accepted issuer (iss)")]
     Issuer,
     #[error("the token has no valid user ID (sub): {0}")]
@@ -373,11 +376,20 @@ fn issuer_of(claims: &Claims) -> Option<&str> {
     claims.get("iss")?.as_str()
 }
 
-/// Checks the `aud` and `iss` claims against the configured values.
+/// Checks the `aud` and `iss` claims against the configured values. A token that has an audience is
+/// meant for that audience only, even if none is configured (RFC 7519, section 4.1.3).
 fn check_audience_and_issuer(claims: &Claims, trust: &UserAuthConfig) -> Result<(), TokenError> {
+    // Some libraries encode an unset field as an empty string or list.
+    let is_empty = |claim: &Value| claim == "" || claim.as_array().is_some_and(Vec::is_empty);
+    let claim = |name| present(claims, name).filter(|claim| !is_empty(claim));
     // Cognito access tokens have no `aud`, and identify the application in `client_id` instead.
-    let audience = claims.get("aud").or_else(|| claims.get("client_id"));
-    if !is_accepted(audience, &trust.audiences) {
+    let name = ["aud", "client_id"]
+        .into_iter()
+        .find(|name| claim(*name).is_some());
+    if let Some(name) = name.filter(|_| trust.audiences.is_empty()) {
+        return Err(TokenError::UnexpectedAudience(name));
+    }
+    if !is_accepted(name.and_then(claim), &trust.audiences) {
         return Err(TokenError::Audience);
     }
     let issuer = claims.get("iss").filter(|issuer| issuer.is_string());

@@ -411,6 +411,31 @@ fn a_subscription_token_without_a_user_is_only_for_anonymous_clients() {
 }
 
 #[test]
+fn a_token_with_an_audience_is_rejected_if_none_is_configured() {
+    let issuer = Issuer::with_secret();
+    let policy = UserAuthConfig::default();
+    let unexpected = |name| Some(TokenError::UnexpectedAudience(name));
+    for (name, value, expected) in [
+        ("aud", json!("mail"), unexpected("aud")),
+        ("aud", json!(["mail"]), unexpected("aud")),
+        ("client_id", json!("mail"), unexpected("client_id")),
+        ("aud", json!(null), None),
+        ("aud", json!(""), None),
+        ("aud", json!([]), None),
+    ] {
+        let connection = issuer.sign(None, &json!({"sub": "a", name: value}));
+        let error = issuer.keyring().verify(&connection, &policy, NOW).err();
+        assert_eq!(error, expected, "{name}: {value}");
+        let subscription = issuer.sign(None, &json!({"channel": "news", name: value}));
+        let claims = issuer.keyring().check_signature(&subscription).unwrap();
+        let error = claims
+            .validate_subscription(None, "news", &policy, NOW)
+            .err();
+        assert_eq!(error, expected, "{name}: {value}");
+    }
+}
+
+#[test]
 fn client_id_is_used_only_if_aud_is_absent() {
     let issuer = Issuer::with_secret();
     let policy = UserAuthConfig {

@@ -233,7 +233,6 @@ fn issuers_keys_verify_only_its_own_tokens() {
     let output = String::from_utf8_lossy(&checked.stderr);
     assert!(checked.status.success(), "{output}");
     assert!(output.contains("it describes the issuer"), "{output}");
-    assert!(output.contains("no --jwt-audience"), "{output}");
     let mut check_with_issuer = Command::new(built_binary());
     check_with_issuer.args(check).args(["--jwt-issuer", &ours]);
     let checked = check_with_issuer.output().expect("the binary starts");
