@@ -9,7 +9,7 @@ use ringpost_testkit::{TIMEOUT, http, scaled, wait_until};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use serde_json::json;
 
-use crate::files::{Ca, set_certificate};
+use crate::files::{Ca, secret, secret_file, set_certificate, set_secrets, write};
 use crate::proxies::{JSON_LOG, Proxies, assert_echoes, assert_logged, ring};
 use crate::wire::{CHUNKED, OK, SWITCH, UPGRADE, Wire};
 
@@ -91,6 +91,37 @@ fn a_client_cannot_forge_headers_or_smuggle_a_request() {
         let expected = ("ringpost-key".to_owned(), key.clone());
         let expected = request.target().contains("room=").then_some(&expected);
         assert!(ours.eq(expected), "{request:?}");
+    }
+}
+
+#[test]
+fn the_cluster_secret_is_rotated_node_by_node_without_losing_a_member() {
+    let [old, new] = ["old", "new"].map(secret);
+    let mut proxies = Proxies::reserve(2, &[]);
+    for index in 0..2 {
+        set_secrets(&mut proxies.cluster, index, std::slice::from_ref(&old));
+    }
+    let proxies = proxies.started();
+    let target = format!("/?room={}", proxies.key_of(1));
+    let steps = [[&*old, &*new], [&*new, &*old], [&*new, "# retired"]];
+    for (reloads, lines) in (1..).zip(steps) {
+        for index in 0..2 {
+            let text = format!(
+                "# The first secret of node {index} is in use.\n{}",
+                lines.join("\n")
+            );
+            write(&secret_file(&proxies.cluster, index), &text);
+            wait_until(TIMEOUT, "the node has reloaded the secrets", || {
+                proxies.node(index).metric("ringpost_key_reloads_total") == reloads
+            });
+            wait_until(TIMEOUT, "a request is forwarded", || {
+                proxies.connect(0).get(&target, "").body == "n2"
+            });
+        }
+    }
+    proxies.wait_ring(&[0, 1]);
+    for node in proxies.cluster.running() {
+        assert_eq!(node.metric("ringpost_peer_tls_errors_total"), 0);
     }
 }
 

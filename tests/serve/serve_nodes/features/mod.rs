@@ -5,6 +5,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod chat;
+mod credentials;
 mod integrations;
 mod operations;
 mod security;
