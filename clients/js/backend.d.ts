@@ -213,9 +213,9 @@ export declare function createBackend(options: BackendOptions): Backend;
  *
  * A string is appended to the text. An object adds a new part, which requires an array `body`. With
  * an array body, a string is appended to the last part's `text`, or starts a new
- * `{type: "text", text}` part if the last part has none.
+ * `{type: "text", text}` part if the last part has none. `null` and `undefined` are skipped.
  */
-export type Delta = string | object;
+export type Delta = string | object | null | undefined;
 export type Source = AsyncIterable<Delta> | ReadableStream<Delta>;
 
 export interface PipeOptions

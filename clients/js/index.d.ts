@@ -521,8 +521,8 @@ export interface Client<Body = any> extends AsyncIterable<Message<Body>> {
   /** Deletes the body of the user's own message. */
   delete(to: Recipient, target: string, options?: ChangeOptions): Promise<Receipt>;
   /**
-   * Appends `parts` and then `text` (which may be empty) to the user's own open message. `done`
-   * completes the message. Fails with `closed` if the message is not open.
+   * Appends `parts` and then `text` (which may be empty or null) to the user's own open message.
+   * `done` completes the message. Fails with `closed` if the message is not open.
    *
    * If an append fails, all later pending appends to the same message fail as well. Retry them in
    * order, with their original IDs.
@@ -530,7 +530,7 @@ export interface Client<Body = any> extends AsyncIterable<Message<Body>> {
   append(
     to: Recipient,
     target: string,
-    text: string,
+    text: string | null | undefined,
     options?: ChangeOptions & { parts?: Part[]; done?: boolean },
   ): Promise<Receipt>;
   /** Cancels an open message sent by `author`, which defaults to the current user. */

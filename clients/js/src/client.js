@@ -145,6 +145,8 @@ class Client {
 
   /** @type {Api["append"]} */
   async append(to, target, text, { id, retry, parts, done } = {}) {
+    // Models send null deltas, and a rejected append would block the later ones.
+    text ??= parts || done ? undefined : "";
     return this.#request({ type: "append", to, target, parts, text, done }, id, retry);
   }
 

@@ -16,7 +16,7 @@ import { Rooms } from "./rooms.js";
 import { Seen } from "./seen.js";
 import { createSubscriptions } from "./subscriptions.js";
 import { keyOf } from "./watches.js";
-import { byteLength, newId, roomOf, take, toJson, withoutType } from "./wire.js";
+import { byteLength, checkId, newId, roomOf, take, toJson, withoutType } from "./wire.js";
 
 /** @typedef {import("./inbox.js").Item} Item */
 /** @typedef {import("./link.js").Link} Link */
@@ -100,7 +100,6 @@ import { byteLength, newId, roomOf, take, toJson, withoutType } from "./wire.js"
  */
 /** @typedef {ReturnType<typeof createMachine>} Machine */
 
-const ID_BYTES_MAX = 64;
 /**
  * How long a call may wait to be sent. Its caller does not expect it to run much later. With a late
  * timer, this still keeps the documented limit of 30 s.
@@ -662,9 +661,7 @@ export function createMachine(settings, host) {
     request({ type, ...fields }, { id = newId(), retry = true, retryable = retry, ...rest } = {}) {
       const { size } = requests;
       if (phase !== "running") throw endError;
-      if (typeof id !== "string" || !id || byteLength(id) > ID_BYTES_MAX) {
-        throw new RingpostError("bad_request", "id must be a string of 1 to 64 bytes");
-      }
+      checkId(id);
       if (requests.has(id)) throw new RingpostError("id_in_use", "this id has a pending request");
       if (size >= outstandingMax) {
         throw new RingpostError("queue_full", `${size} requests are pending`, { retry: true });

@@ -32,6 +32,18 @@ export function newId() {
   return [...words, Date.now(), ++idCount].map((word) => word.toString(36)).join("-");
 }
 
+const ID_BYTES_MAX = 64;
+
+/**
+ * Throws unless `id` is a valid request ID.
+ * @param {unknown} id
+ */
+export function checkId(id) {
+  if (typeof id !== "string" || !id || byteLength(id) > ID_BYTES_MAX) {
+    throw new RingpostError("bad_request", "id must be a string of 1 to 64 bytes");
+  }
+}
+
 /** @param {object} message */
 export function toJson(message) {
   try {

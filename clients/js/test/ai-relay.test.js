@@ -145,6 +145,25 @@ describe("relay", { skip: withoutCluster }, () => {
     assert.equal(textOf(answer), "Hello 😀");
   });
 
+  test("skips null chunks and null deltas", async () => {
+    const chat = await chatOn(cluster);
+    const chunks = [null, START, ...say(null, "Hel", undefined, "lo"), undefined, FINISH];
+    assert.deepEqual(await chat.ask(submit(prompt("u1")), modelOf(chunks)), HELLO);
+    await chat.ended();
+    assert.deepEqual([await chat.texts(), chat.errors], [["Hi", "Hello"], []]);
+  });
+
+  test("sends nothing if its arguments are invalid", async () => {
+    const chat = await chatOn(cluster);
+    const body = submit(prompt("u1"));
+    await assert.rejects(chat.post(body, HELLO), TypeError);
+    for (const options of [{ timeoutS: 0 }, { timeoutS: 1.5 }, { assistant: "" }, { waitUntil: true }]) {
+      await assert.rejects(chat.post(body, modelOf(HELLO), options), TypeError);
+    }
+    await assert.rejects(respond(chat.backend, { room: chat.room, user: "alice", body, answer: HELLO }), TypeError);
+    assert.deepEqual(chat.backend.requests, []);
+  });
+
   test("adds a missing messageId, which the room uses too", async () => {
     for (const start of [[{ type: "start" }], []]) {
       const chat = await chatOn(cluster);

@@ -184,6 +184,18 @@ describe("the backend client", { skip: withoutCluster }, () => {
     assert.deepEqual(outcomes, ["accepted", "unknown", "unreachable"]);
   });
 
+  it("sends nothing of a batch whose last message is not JSON", async () => {
+    const backend = backendWith({});
+    await assert.rejects(backend.send([1, 2, 3n].map((body) => message("bigint", body))), TypeError);
+    assert.deepEqual(backend.requests, []);
+  });
+
+  it("does not call a rejection definite if an earlier message of the batch may have arrived", async () => {
+    const intercept = ({ number }, forward) => (number ? new Response("", { status: 413 }) : loseResponse(forward));
+    const batch = numbers(2).map((body) => message("transient", body, { qos: 0 }));
+    await assert.rejects(backendWith({ intercept }).send(batch), { definite: false });
+  });
+
   it("honors a proxy's Retry-After and then sticks with the next node", async (test) => {
     const proxy = await serve(test, (_, response) => response.writeHead(503, { "retry-after": "1" }).end("<html>"));
     const backend = backendOf([proxy, ...cluster.nodes]);

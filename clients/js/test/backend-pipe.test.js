@@ -165,6 +165,25 @@ describe("pipe", { skip: withoutCluster }, () => {
     assert.deepEqual(await response.stored(), { body: [{ first: 1 }], state: "cancelled" });
   });
 
+  it("skips null and undefined deltas", async () => {
+    for (const [body, expected] of [["", "a😀"], [[], [{ type: "text", text: "a😀" }]]]) {
+      const response = start(ReadableStream.from([null, "a\ud83d", undefined, "\ude00", null]), { body });
+      assert.equal(await response.ended, "done");
+      assert.deepEqual(await response.stored(), { body: expected, state: undefined });
+    }
+  });
+
+  it("sends nothing if its arguments are invalid or already aborted", async () => {
+    const locked = silentAfter("a").stream;
+    locked.getReader();
+    const valid = [{ joinMs: 1n }, { signal: AbortSignal.abort() }].map((it) => [silentAfter("a").stream, it]);
+    for (const [source, options] of [[undefined], ["text"], [["a"]], [{}], [locked], ...valid]) {
+      const response = start(source, options);
+      await assert.rejects(response.ended);
+      assert.deepEqual(response.requests, []);
+    }
+  });
+
   it("cancels a source that it cannot send", async () => {
     for (const [delta, options] of [["a", { from: "" }], [{}, {}], [new Uint8Array(1), { body: [] }]]) {
       const model = silentAfter(delta);

@@ -77,6 +77,23 @@ describe("the outbox", { skip: withoutCluster }, () => {
     await becomes(() => stored("tunnel"), ["plain", "kept"]);
   });
 
+  it("does not queue a message with an invalid ID or body", async (test) => {
+    const { chat, shown } = await open(test, "invalid");
+    for (const [body, id] of [["a", ""], ["a", 7], ["a", "i".repeat(65)], [1n, "b"]]) {
+      assert.throws(() => chat.send(body, { id }), { code: "bad_request" });
+    }
+    assert.deepEqual(shown(), []);
+  });
+
+  it("shows a response that the client streams with null deltas", async (test) => {
+    const { client, shown } = await open(test, "deltas");
+    const to = { room: "deltas" };
+    await client.send(to, "", { id: "a", open: true });
+    await Promise.all([null, "a", undefined, "b"].map((text) => client.append(to, "a", text)));
+    await client.append(to, "a", null, { done: true });
+    await becomes(shown, ["ab"]);
+  });
+
   it("deletes a discarded message whose receipt was lost", async (test) => {
     const { chat, network, shown } = await open(test, "receipt");
     network.socket.onmessage = () => {};

@@ -31,9 +31,9 @@ class Blocking:
 
     def pipe(self, source: Iterable[Delta], **options: Any) -> Any:
         async def deltas() -> AsyncIterator[Delta]:
-            iterator = iter(source)
-            while (delta := await asyncio.to_thread(lambda: next(iterator, None))) is not None:
-                yield delta
+            batches = ([delta] for delta in source)
+            while batch := await asyncio.to_thread(lambda: next(batches, None)):
+                yield batch[0]
 
         return self._portal.call(lambda: self._backend.pipe(deltas(), **options))
 

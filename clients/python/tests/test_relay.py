@@ -115,6 +115,24 @@ def dead_url() -> Iterator[str]:
 
 
 @asynchronous
+async def test_skips_null_deltas(chat: Chat) -> None:
+    null = {**delta(""), "delta": None}
+    assert await chat.ask(None, *ANSWER[:3], null, None, *ANSWER[3:]) == ANSWER
+    assert (text_of(chat.messages()[1]["body"]), chat.errors) == ("Paris\u2028🙂", [])
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [{"stream": ANSWER}, {"timeout_s": 0}, {"timeout_s": 1.5}, {"assistant": ""}, {"response_bytes_max": None}],
+)
+@asynchronous
+async def test_invalid_arguments_store_nothing(chat: Chat, arguments: dict[str, Any]) -> None:
+    with pytest.raises((TypeError, ValueError)):
+        await chat.start(**{"stream": never_called, **arguments})
+    assert chat.messages() == []
+
+
+@asynchronous
 async def test_passes_chunks_through_and_stores_the_turn_like_javascript(chat: Chat) -> None:
     link = {"type": "file", "mediaType": "text/html", "url": " java\tscript:alert(1)"}
     assert await chat.ask(*ANSWER) == ANSWER

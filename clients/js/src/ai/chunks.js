@@ -29,6 +29,16 @@ export function isShown({ type, transient, messageId, messageMetadata }) {
 }
 
 /**
+ * Returns whether a chunk is null, or a delta whose text is. Models send those routinely, but the
+ * AI SDK rejects them.
+ * @param {Part | null | undefined} chunk
+ */
+export function isNullDelta(chunk) {
+  const field = chunk && DELTA_FIELDS.get(chunk.type);
+  return (field ? chunk[field] : chunk) == null;
+}
+
+/**
  * Turns chunks into what `pipe` takes: a part, or text that extends the last part.
  * @param {AsyncIterable<Part>} chunks
  * @returns {AsyncGenerator<Part | string>}

@@ -9,11 +9,11 @@ import { generateId } from "ai";
 import { Deltas } from "../backend/deltas.js";
 import { isTransient } from "../backend/nodes.js";
 import { IS_UNAVAILABLE } from "../backend/outage.js";
-import { Reader, write } from "../backend/pipe.js";
+import { isSource, Reader, write } from "../backend/pipe.js";
 import { sleep } from "../backend/sleep.js";
 import { RingpostError } from "../errors.js";
 import { checkDecisions } from "./approvals.js";
-import { ADDED_ID, toParts } from "./chunks.js";
+import { ADDED_ID, isNullDelta, toParts } from "./chunks.js";
 import { authorize, checkUser, Claim } from "./claim.js";
 import { chunksOf, toResponse } from "./events.js";
 import { fitResponse } from "./fit.js";
@@ -36,12 +36,17 @@ const DRAIN_MS = 5000;
 /** Minimum and maximum interval between appends. The maximum is the latency of Stop. */
 const JOIN_MS = 40;
 const APPEND_MS_MAX = 1000;
+/** The longest `timeout_s` that a node accepts. */
+const TIMEOUT_S_MAX = 3600;
 /** The AI SDK's wording. An exception's own message may contain secrets. */
 const FAILURE = { type: "error", errorText: "An error occurred." };
 
 /** @type {typeof Api.relay} */
 export async function relay(backend, options, stream) {
   const settings = withDefaults(options);
+  if (!(typeof stream === "function" || stream instanceof Response || isSource(stream))) {
+    throw new TypeError("Pass a Response, a stream of chunks, or a function that returns one.");
+  }
   try {
     const request = parse(settings.body);
     checkUser(settings);
@@ -96,6 +101,7 @@ async function claimIfAvailable(backend, request, settings) {
 }
 
 /**
+ * Also checks the options that are first used after the user's message has been stored.
  * @template {Api.RelayOptions} Options
  * @param {Options} options
  * @returns {Options & Settings}
@@ -103,6 +109,16 @@ async function claimIfAvailable(backend, request, settings) {
 export function withDefaults(options) {
   if (!options.room) throw new TypeError("Pass `room`, the name of the chat's room.");
   const { assistant = ASSISTANT, onError = console.error, timeoutS = 10 } = options;
+  if (typeof assistant !== "string" || !assistant) {
+    throw new TypeError("`assistant` must be a user name.");
+  }
+  if (!Number.isInteger(timeoutS) || timeoutS < 1 || timeoutS > TIMEOUT_S_MAX) {
+    throw new TypeError(`\`timeoutS\` must be an integer from 1 to ${TIMEOUT_S_MAX}.`);
+  }
+  for (const name of ["answer", "onError", "upload", "waitUntil"]) {
+    const hook = /** @type {any} */ (options)[name];
+    if (hook && typeof hook !== "function") throw new TypeError(`\`${name}\` must be a function.`);
+  }
   return { ...options, assistant, onError, timeoutS };
 }
 
@@ -236,6 +252,7 @@ async function copy(backend, target, chunks, settings) {
 
 /**
  * Iterates over a source until it ends or `signal` is aborted, even if the source ignores that.
+ * Skips null deltas.
  * @param {ReadableStream<any> | AsyncIterable<any>} source
  * @param {AbortSignal} signal
  * @returns {AsyncGenerator<Part>}
@@ -251,7 +268,7 @@ async function* read(source, signal) {
       Promise.resolve(reader ? reader.read() : iterator.next()).then(resolve, reject);
     });
     if (done) break;
-    yield value;
+    if (!isNullDelta(value)) yield value;
   }
   Promise.resolve(reader ? reader.cancel() : iterator.return?.()).catch(() => {});
 }

@@ -30,11 +30,12 @@ export class Deltas {
   }
 
   /**
-   * Buffers a string or a part. Throws for any other value, or for a part if the body is a string.
+   * Buffers a string or a part, and skips `null` and `undefined`. Throws for any other value, or
+   * for a part if the body is a string.
    * @param {any} delta
    */
   push(delta) {
-    if (delta === "") return;
+    if ((delta ?? "") === "") return;
     if (typeof delta === "string") {
       if (!this.#endsInText) return void this.push({ type: "text", text: delta });
       const text = this.#highSurrogate + delta;

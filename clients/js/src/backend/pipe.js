@@ -29,9 +29,20 @@ export async function pipe(send, source, options) {
   const call = { signal, timeoutMs, traceparent };
   const append = (/** @type {Partial<Message>} */ fields) =>
     send({ ...fields, type: "append", from, to, target: id }, call);
+  // Append at least three times per timeout period, to leave time for a retry.
+  const intervalsMs = [joinMs, keepAliveMs].map((ms) => Math.min(ms, (timeout_s * 1000) / 3));
   const reader = new Reader(new Deltas(body), signal);
-  // Start reading an existing stream now, so that it is canceled even if opening the message fails.
-  if (typeof source !== "function") reader.start(() => source);
+  if (typeof source !== "function") {
+    if (!isSource(source)) {
+      const expected = "an async iterable, a ReadableStream, or a function that returns one";
+      throw new RingpostError("bad_request", `the source must be ${expected}`);
+    }
+    // Start reading an existing stream now, so that it is canceled even if opening the message
+    // fails.
+    reader.start(() => source);
+  }
+  // The handler below would cancel an earlier message with this ID.
+  signal?.throwIfAborted();
 
   let isOpen = false;
   try {
@@ -40,14 +51,7 @@ export async function pipe(send, source, options) {
     // Probe with an empty append to avoid starting the model for a message that has already ended.
     if (duplicate) await append({ text: "" });
     if (typeof source === "function") reader.start(source);
-    // Append at least three times per timeout period, to leave time for a retry.
-    const intervalMaxMs = (timeout_s * 1000) / 3;
-    await write(
-      reader,
-      append,
-      Math.min(joinMs, intervalMaxMs),
-      Math.min(keepAliveMs, intervalMaxMs),
-    );
+    await write(reader, append, intervalsMs[0], intervalsMs[1]);
     if (reader.failure) throw reader.failure.error;
     return { id, ended: "done" };
   } catch (error) {
@@ -201,6 +205,14 @@ export class Reader {
     this.#stop.abort();
   }
 }
+
+/**
+ * Returns whether a value is an async iterable or an unlocked stream, or a promise that may hold
+ * one.
+ * @param {any} value
+ */
+export const isSource = (value) =>
+  !!(value?.getReader ? value.locked !== true : (value?.[Symbol.asyncIterator] ?? value?.then));
 
 /**
  * Prefers a stream's reader to its async iterator, which cannot be canceled during a read.

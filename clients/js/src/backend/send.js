@@ -113,6 +113,12 @@ export async function send(nodes, messages, options = {}) {
   } catch (error) {
     // After a partial success, return the receipts so that the caller can tell which were accepted.
     const hasSent = all.some(({ receipt }) => receipt.status !== "failed");
+    // An earlier request may have arrived, even though this one was rejected.
+    if (error instanceof RingpostError) {
+      error.definite &&= all.every(
+        ({ outcome }) => !(outcome instanceof RingpostError) || outcome.definite,
+      );
+    }
     if (!hasSent || options.signal?.aborted) throw error;
   }
   if (Array.isArray(messages) || recipientsOf(list[0])) return all.map(({ receipt }) => receipt);

@@ -12,7 +12,7 @@
 
 import { createBackoff } from "../backoff.js";
 import { errorFromWire, RingpostError } from "../errors.js";
-import { newId, toJson } from "../wire.js";
+import { checkId, newId, toJson } from "../wire.js";
 
 /** @import { MessageRef, Receipt, RingpostError as Failure } from "../../index.d.ts" */
 /** @import { ChatSendOptions, UnsentMessage } from "../../live.d.ts" */
@@ -138,6 +138,7 @@ export class Outbox {
    * @param {ChatSendOptions} [options]
    */
   add(room, body, { id = newId(), mentions, silent } = {}) {
+    checkId(id);
     // Copy through JSON, so that we show what the room will store and the caller cannot mutate it.
     const fields = JSON.parse(toJson({ body, mentions, silent }));
     if (fields.body === undefined) throw new RingpostError("bad_request", "no body");

@@ -7,12 +7,12 @@ from typing import Any, Literal, TypeAlias
 
 from ._http import encode
 
-Delta: TypeAlias = str | Mapping[str, Any]
+Delta: TypeAlias = str | Mapping[str, Any] | None
 """An item yielded by the source of a `pipe`.
 
 A string extends the text. A mapping starts a new part, and requires a list `body`. In a list body,
 a string extends the last part's `text`, or starts a `{"type": "text", "text": …}` part if the last
-part has no text.
+part has no text. `None` is skipped.
 """
 
 Append: TypeAlias = str | list[dict[str, Any]]
@@ -65,6 +65,8 @@ class Deltas:
         self.bytes = 0
 
     def add(self, delta: Delta) -> None:
+        if delta is None:
+            return
         if not isinstance(delta, str):
             if not isinstance(delta, Mapping) or not self._accepts_parts:
                 raise TypeError(f"a delta must be a str, or a dict with body=[]; got {type(delta).__name__}")

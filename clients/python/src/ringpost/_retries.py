@@ -59,6 +59,10 @@ class Outgoing:
     result: Receipt | RingpostError
     is_settled: bool = False
 
+    def __post_init__(self) -> None:
+        # Encode now, so that an invalid message raises before any other of its batch is sent.
+        self.json = encode(self.message)
+
     def recipient(self) -> bytes:
         """Returns a key for the recipient that does not depend on Python types, such as enums."""
         to = self.message["to"]

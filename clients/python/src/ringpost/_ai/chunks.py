@@ -13,7 +13,7 @@ from .._deltas import Delta
 from .._http import encode
 
 Part: TypeAlias = dict[str, Any]
-Chunks: TypeAlias = AsyncIterable[Mapping[str, Any] | str | bytes]
+Chunks: TypeAlias = AsyncIterable[Mapping[str, Any] | str | bytes | None]
 
 # The field that has the text of a delta. It is stored as `text`, which a node can extend.
 DELTA_FIELDS = {"text-delta": "delta", "reasoning-delta": "delta", "tool-input-delta": "inputTextDelta"}
@@ -38,6 +38,11 @@ def to_json(value: object) -> str:
     return encode(value).decode()
 
 
+def is_null_delta(chunk: Part) -> bool:
+    """Returns whether a delta has no text. Models send those routinely, but the AI SDK rejects them."""
+    return chunk["type"] in DELTA_FIELDS and chunk.get(DELTA_FIELDS[chunk["type"]]) is None
+
+
 class Decoder:
     """Turns the items of a source into chunks. Text may be split anywhere."""
 
@@ -45,7 +50,9 @@ class Decoder:
         self._rest = b""
         self._data: list[bytes] = []
 
-    def decode(self, item: Mapping[str, Any] | str | bytes) -> Iterator[Part]:
+    def decode(self, item: Mapping[str, Any] | str | bytes | None) -> Iterator[Part]:
+        if item is None:
+            return
         if not isinstance(item, str | bytes):
             # Copy the chunk, because the source may mutate it after yielding it.
             yield json.loads(encode(dict(item)))

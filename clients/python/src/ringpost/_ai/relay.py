@@ -8,7 +8,7 @@ bounds the buffers.
 import asyncio
 import inspect
 import logging
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Awaitable, Callable
 from typing import Generic, TypeAlias, TypeVar
 from weakref import WeakValueDictionary
 
@@ -19,7 +19,7 @@ from .._error import RingpostError
 from .._retries import RETRYABLE_CODES, new_id
 from .._tasks import Background, Slots, close_source, scope
 from ..types import Message
-from .chunks import ADDED_ID, Chunks, Decoder, Part, to_json, to_parts
+from .chunks import ADDED_ID, Chunks, Decoder, Part, is_null_delta, to_json, to_parts
 from .claim import Claim
 from .fit import fit_response
 from .options import Options
@@ -95,6 +95,7 @@ async def relay(
 
     Raises:
         Rejection: The request was rejected, and the stream has not been read.
+        ValueError, TypeError: An argument is invalid, and nothing has been sent.
     """
     options = Options(
         room=room,
@@ -108,8 +109,9 @@ async def relay(
         on_error=on_error,
     )
     try:
-        if not room:
-            raise ValueError("room must be the name of the chat's room")
+        options.check()
+        if not (callable(stream) or isinstance(stream, AsyncIterable)):
+            raise TypeError("stream must be an async iterable, or a function that returns one")
         request = parse(body)
         if not user or user == assistant:
             raise Rejection(403, NOT_ALLOWED)
@@ -275,7 +277,8 @@ class Turn:
             if self._aborted.is_set():
                 return
             for chunk in decoder.decode(item):
-                self._push_named(chunk)
+                if not is_null_delta(chunk):
+                    self._push_named(chunk)
             # A source that never suspends would otherwise keep Stop from being noticed.
             await asyncio.sleep(0)
 

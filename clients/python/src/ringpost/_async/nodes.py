@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 import httpx
 
 from .._error import RingpostError
-from .._http import Call, encode, parse_receipts, response_error, transport_error
+from .._http import Call, parse_receipts, response_error, transport_error
 from .._retries import RETRYABLE_CODES, Deadline, Outgoing, errors_of, rounds
 from .._tasks import Background, Local, sleep
 from .pool import Pool, default_http
@@ -69,7 +69,7 @@ class Nodes:
         """Sends the messages and records each result. Raises if no node returned receipts."""
         deadline, has_receipts = Deadline(timeout_s), False
         for batch in rounds(outgoing):
-            content = encode([entry.message for entry in batch])
+            content = b"[" + b",".join(entry.json for entry in batch) + b"]"
             call = Call("POST", "/v1/send", headers={"traceparent": traceparent}, content=content)
             try:
                 async with self._slot(deadline) as node:

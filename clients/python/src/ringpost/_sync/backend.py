@@ -137,8 +137,8 @@ class Backend:
         is cancelled with the text sent so far and the exception propagates.
 
         Args:
-            source: Yields text, or also parts if `body` is a list. It is not read until the message
-                is open.
+            source: Yields text, or also parts if `body` is a list. `None` is skipped. The source is
+                not read until the message is open.
             from_: The sender. This, `to`, `id`, `mentions`, `silent`, `notify` and `traceparent`
                 have the same meaning as in `send`.
             body: The initial body. Pass `[]` for a list of parts.
@@ -149,6 +149,11 @@ class Backend:
             on_stop: Called as soon as the message ends before the source does, so that you can wake
                 a blocked source. The synchronous client calls it from another thread.
         """
+        if not isinstance(source, Iterable):
+            expected = Iterable.__name__
+            raise TypeError(f"source must be an {expected}, not {type(source).__name__}")
+        if on_stop is not None and not callable(on_stop):
+            raise TypeError("on_stop must be a function")
         opening: types.Message = {
             "from": from_,
             "to": to,
