@@ -13,9 +13,10 @@ use futures_util::FutureExt as _;
 use ringpost_base::tls::poll_write_parts;
 use ringpost_base::util::lock::locked;
 use ringpost_net::listen::accept::limit_unsent_bytes;
+use ringpost_net::listen::idle::{keep_alive, keep_client_alive};
 use ringpost_net::peer::connection::PeerStream;
 use ringpost_net::runtime::local_ports;
-use socket2::{SockRef, TcpKeepalive};
+use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf, Ready};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
@@ -114,7 +115,7 @@ pub fn is_exhaustion(error: &io::Error) -> bool {
 /// Sets up a client's socket. Its receive buffer must be free to grow, or it would limit the uploads
 /// of a distant client.
 pub fn configure_client(tcp: &TcpStream) -> io::Result<()> {
-    keep_alive(tcp, Duration::from_secs(60), Duration::from_secs(15))?;
+    keep_client_alive(tcp)?;
     limit_unsent_bytes(tcp);
     Ok(())
 }
@@ -128,15 +129,6 @@ pub fn configure_peer(stream: PeerStream) -> io::Result<Socket> {
     keep_alive(tcp, Duration::from_secs(10), Duration::from_secs(1))?;
     limit_buffers(tcp)?;
     Ok(Box::new(stream))
-}
-
-/// Makes the kernel probe an idle connection, because we send no pings of our own. Linux closes it
-/// once the other end has vanished, or has read nothing, for two minutes.
-fn keep_alive(tcp: &TcpStream, idle: Duration, interval: Duration) -> io::Result<()> {
-    #[cfg(target_os = "linux")]
-    SockRef::from(tcp).set_tcp_user_timeout(Some(Duration::from_secs(120)))?;
-    let keepalive = TcpKeepalive::new().with_time(idle).with_interval(interval);
-    SockRef::from(tcp).set_tcp_keepalive(&keepalive.with_retries(4))
 }
 
 /// A socket that hyper uses while its owner can still inspect it.

@@ -15,6 +15,7 @@ use ringpost_base::util::lock::locked;
 use ringpost_base::util::networks::{address_key, is_in};
 use ringpost_net::credentials::{ServerTls, speaks_plain_http};
 use ringpost_net::listen::accept::accept_all;
+use ringpost_net::listen::idle::may_idle;
 use ringpost_net::listen::pre_auth::{Reservation, SharedPreAuthBudget};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, timeout_at};
@@ -212,9 +213,8 @@ impl Connection {
         let node = Arc::clone(&self.listener.node);
         let limits = &node.config.node.connections;
         let deadline = Instant::now() + limits.handshake_timeout;
-        // A load balancer opens connections in advance, and keeps them for ten minutes or more. If
-        // we closed one first, a request could cross the close and be lost.
-        let may_idle = self.sender.is_trusted && self.verdict == AdmissionVerdict::Admitted;
+        let proxies = &node.config.node.trusted_proxies;
+        let may_idle = may_idle(proxies, self.sender.ip, self.verdict);
         let policy = Policy {
             client: Some(self.sender.ip),
             deadline: (!may_idle).then_some(deadline),

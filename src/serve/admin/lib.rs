@@ -60,6 +60,7 @@ pub use self::impersonation::Impersonation;
 pub use self::page::{BASE_CSS, DOM_JS, FAVICON_SVG};
 use ringpost_archive::Archive;
 use ringpost_base::tls::Socket;
+use ringpost_base::util::networks::is_in;
 use ringpost_common::error::ErrorCode;
 use ringpost_common::metrics::gauges::Gauges;
 use ringpost_engine::router::Router;
@@ -69,6 +70,7 @@ use ringpost_net::credentials::{
 };
 use ringpost_net::listen::accept::accept_all;
 use ringpost_net::listen::browsers::reject_foreign_hosts;
+use ringpost_net::listen::idle::wait_for_first_byte;
 use ringpost_net::listen::pre_auth::SharedPreAuthBudget;
 use ringpost_net::runtime::tasks::Tasks;
 use ringpost_protocol::api::{Fault, bad, body_bytes_max};
@@ -85,6 +87,9 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of open connections. At the limit, a new connection evicts the oldest
 /// unauthenticated one, or is closed if there is none. Each backend needs only a few.
 const CONNECTIONS_MAX: usize = 1024;
+/// How many connections of trusted proxies may be idle for any time. Further ones time out like
+/// anyone else's, so that a load balancer's pool cannot lock out probes and backends.
+const IDLE_CONNECTIONS_MAX: usize = CONNECTIONS_MAX * 3 / 4;
 
 /// The server on `--admin-listen`, which hosts the API, health probes, metrics and dashboard.
 pub struct Admin {
@@ -118,6 +123,7 @@ impl Admin {
             .spawn_essential("samples", Arc::clone(&self).run_sampler());
         let counters = self.router.counters();
         let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+        let idle_slots = Arc::new(Semaphore::new(IDLE_CONNECTIONS_MAX));
         let address = listener.local_addr();
         let is_loopback = address.is_ok_and(|address| address.ip().to_canonical().is_loopback());
         // Through DNS rebinding, another site could pose as the dashboard. API keys or TLS prevent
@@ -153,13 +159,16 @@ impl Admin {
                     .pre_auth
                     .as_ref()
                     .map(|pre_auth| pre_auth.evicted().clone());
+                let idle_slot = is_in(&self.router.config.node.trusted_proxies, remote.ip())
+                    .then(|| Arc::clone(&idle_slots).try_acquire_owned().ok())
+                    .flatten();
                 let serving = async move {
                     // If a connection was evicted above, wait for it to release its slot.
                     let _slot = match slot {
                         None => slots.acquire_owned().await.ok(),
                         slot => slot,
                     };
-                    connection.accept(stream, remote).await;
+                    connection.accept(stream, remote, idle_slot.is_some()).await;
                 };
                 self.tasks.spawn(
                     evicted
@@ -208,9 +217,12 @@ struct Connection {
 }
 
 impl Connection {
-    async fn accept(self, stream: TcpStream, remote: SocketAddr) {
+    async fn accept(self, stream: TcpStream, remote: SocketAddr, may_idle: bool) {
+        if may_idle {
+            wait_for_first_byte(&stream).await;
+        }
         let error = match tokio::time::timeout(TIMEOUT, self.handshake(stream)).await {
-            Ok(Ok(socket)) => return self.serve(socket).await,
+            Ok(Ok(socket)) => return self.serve(socket, may_idle).await,
             Ok(Err(error)) => error.to_string(),
             Err(_) => format!("timed out after {TIMEOUT:?}"),
         };
@@ -232,7 +244,7 @@ impl Connection {
         }
     }
 
-    async fn serve(self, stream: Socket) {
+    async fn serve(self, stream: Socket, may_idle: bool) {
         let has_request = AtomicBool::new(false);
         let lacks_tls = self.admin.tls.is_some() && matches!(stream, Socket::Left(_));
         let service = service_fn(|request: Request<Incoming>| {
@@ -256,7 +268,7 @@ impl Connection {
         builder
             .http1()
             .timer(TokioTimer::new())
-            .header_read_timeout(TIMEOUT)
+            .header_read_timeout((!may_idle).then_some(TIMEOUT))
             .max_headers(64)
             // This also limits the size of the request headers.
             .max_buf_size(64 * 1024)
@@ -275,7 +287,7 @@ impl Connection {
         // Hyper does not time out a connection that never sends a request.
         let served = match tokio::time::timeout(TIMEOUT, serving.as_mut()).await {
             Ok(served) => served,
-            Err(_) if has_request.load(Ordering::Relaxed) => serving.await,
+            Err(_) if may_idle || has_request.load(Ordering::Relaxed) => serving.await,
             Err(_) => return,
         };
         if let Err(error) = served {

@@ -11,6 +11,7 @@ use ringpost_base::limits::admission::{Admission, AdmissionVerdict, Limit};
 use ringpost_base::util::forwarded;
 use ringpost_base::util::lock::locked;
 use ringpost_base::util::networks::is_in;
+use ringpost_net::listen::idle;
 use ringpost_protocol::inspect::{ClientInfo, truncate};
 use ringpost_protocol::websocket::handshake::HandshakeError;
 
@@ -24,17 +25,20 @@ pub struct Admitted {
     pub server: Arc<Server>,
     /// The socket's peer address, or the source address from its PROXY header.
     pub remote: SocketAddr,
-    attribution: Mutex<Attribution>,
+    verdict: AdmissionVerdict,
+    forwarded: Mutex<Option<Forwarded>>,
     /// The `User-Agent` of the latest request, until it is moved into a session.
     user_agent: Mutex<Option<Box<str>>>,
 }
 
-/// The client that a connection is currently attributed to. This can change, because a proxy may
-/// send requests from many clients over one connection.
+/// The client whose request or session a trusted proxy is forwarding. It counts as a connection of
+/// that client only while it lasts, because the proxy's connection is shared, and may then be idle
+/// for hours.
 #[derive(Clone, Copy)]
-struct Attribution {
+struct Forwarded {
     client: SocketAddr,
-    verdict: AdmissionVerdict,
+    /// False if the client's address was already at its connection limit.
+    is_counted: bool,
 }
 
 impl Admitted {
@@ -51,18 +55,24 @@ impl Admitted {
             server.reject(remote, limit);
             return None;
         }
-        let client = remote;
         Some(Box::new(Self {
             server: Arc::clone(server),
             remote,
-            attribution: Mutex::new(Attribution { client, verdict }),
+            verdict,
+            forwarded: Mutex::default(),
             user_agent: Mutex::default(),
         }))
     }
 
     /// Returns the client's address, based on the proxy headers seen so far.
     pub fn address(&self) -> SocketAddr {
-        locked(&self.attribution).client
+        locked(&self.forwarded).map_or(self.remote, |forwarded| forwarded.client)
+    }
+
+    /// Returns whether the connection may wait for a request for any time.
+    pub fn may_idle(&self) -> bool {
+        let proxies = &self.server.config.trusted_proxies;
+        idle::may_idle(proxies, self.remote.ip(), self.verdict)
     }
 
     /// Returns the address to apply per-address limits to, or `None` if the client is exempt.
@@ -87,26 +97,39 @@ impl Admitted {
             .map(|value| String::from_utf8_lossy(value.as_bytes()));
         *locked(&self.user_agent) = agent.map(|agent| truncate(&agent, USER_AGENT_BYTES_MAX));
         let proxies = &self.server.config.trusted_proxies;
-        self.attribute_to(forwarded::client(proxies, self.remote, headers), false);
+        let client = forwarded::client(proxies, self.remote, headers);
+        self.end_request();
+        if client != self.remote {
+            let is_counted = self
+                .server
+                .admission(|admission, now| admission.open_forwarded(client.ip(), now));
+            *locked(&self.forwarded) = Some(Forwarded { client, is_counted });
+        }
     }
 
-    /// Moves the connection's count from its previous address to `client`. `tls` indicates that
-    /// sending the client a rejection would require a TLS handshake.
-    pub fn attribute_to(&self, client: SocketAddr, tls: bool) -> AdmissionVerdict {
-        let mut attribution = locked(&self.attribution);
-        if attribution.client.ip() != client.ip() {
-            attribution.verdict = self.server.admission(|admission, now| {
-                admission.close(attribution.client.ip(), attribution.verdict, now);
-                admission.open(client.ip(), tls, now)
-            });
+    /// Stops counting the connection against the client of a forwarded request.
+    pub fn end_request(&self) {
+        let forwarded = locked(&self.forwarded).take();
+        if let Some(Forwarded { client, .. }) = forwarded.filter(|it| it.is_counted) {
+            self.server
+                .admission(|admission, now| admission.close_forwarded(client.ip(), now));
         }
-        attribution.client = client;
-        attribution.verdict
+    }
+
+    /// Makes this the connection of the `client` in its PROXY header.
+    pub fn attribute_to(&mut self, client: SocketAddr) -> AdmissionVerdict {
+        self.verdict = self.server.admission(|admission, now| {
+            admission.close(self.remote.ip(), self.verdict, now);
+            admission.open(client.ip(), self.server.tls.is_some(), now)
+        });
+        self.remote = client;
+        self.verdict
     }
 
     /// Counts a handshake or `/locate` request, and returns an error if it exceeds a limit.
     pub fn count_handshake(&self) -> Result<(), HandshakeError> {
-        let Attribution { client, verdict } = *locked(&self.attribution);
+        let client = self.address();
+        let is_at_limit = locked(&self.forwarded).is_some_and(|it| !it.is_counted);
         if is_in(&self.server.config.trusted_proxies, client.ip()) {
             self.server.missing_forwarded_warning.call_once(|| {
                 let address = client.ip().to_canonical();
@@ -116,8 +139,9 @@ impl Admitted {
                      header");
             });
         }
-        let limit = match verdict {
+        let limit = match self.verdict {
             AdmissionVerdict::Over(limit) | AdmissionVerdict::Dropped(limit) => limit,
+            AdmissionVerdict::Admitted if is_at_limit => Limit::Address,
             AdmissionVerdict::Admitted => {
                 if self
                     .server
@@ -134,9 +158,9 @@ impl Admitted {
 
 impl Drop for Admitted {
     fn drop(&mut self) {
-        let Attribution { client, verdict } = *locked(&self.attribution);
+        self.end_request();
         self.server
-            .admission(|admission, now| admission.close(client.ip(), verdict, now));
+            .admission(|admission, now| admission.close(self.remote.ip(), self.verdict, now));
     }
 }
 

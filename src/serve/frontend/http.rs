@@ -34,7 +34,8 @@ use super::{driver, login, native};
 const LOCATE: &str = "/locate";
 
 /// Maximum lifetime of a connection without a session, as a multiple of the handshake timeout. This
-/// bounds clients that only send other requests, or never read the responses.
+/// bounds clients that only send other requests, or never read the responses. A trusted proxy's
+/// connections are exempt.
 const HANDSHAKE_TIMEOUTS_MAX: u32 = 6;
 
 /// Maximum number of request headers, above which the response is 431. A browser's handshake has
@@ -44,7 +45,8 @@ const HEADERS_MAX: usize = 64;
 /// How long a client has to finish reading a streaming response after its session ends.
 const LAST_REPLIES_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Serves one client connection. The first request's headers must arrive before `deadline`.
+/// Serves one client connection. The first request's headers must arrive before `deadline`, unless
+/// the connection [may idle](Admitted::may_idle).
 pub async fn serve<S: Stream>(
     client: Box<Admitted>,
     stream: S,
@@ -86,6 +88,7 @@ async fn serve_requests<S: Stream>(
     let has_request = AtomicBool::new(false);
     let session_end = Mutex::new(None);
     let limits = &client.server.config.connections;
+    let may_idle = client.may_idle();
     let start = Instant::now();
     let limit = limits.handshake_timeout * HANDSHAKE_TIMEOUTS_MAX;
     let service = service_fn(|request: Request<Incoming>| {
@@ -98,9 +101,14 @@ async fn serve_requests<S: Stream>(
                 mut response,
                 upgraded,
             } = route(client, endpoints, &head, body).await;
+            let stream_end = response.extensions_mut().remove::<SessionEnd>();
+            if upgraded.is_none() && stream_end.is_none() {
+                client.end_request();
+            }
             *locked(accepted) = upgraded;
-            *locked(session_end) = response.extensions_mut().remove::<SessionEnd>();
-            if start.elapsed() > limit / 2 && response.status() != StatusCode::SWITCHING_PROTOCOLS {
+            *locked(session_end) = stream_end;
+            let is_old = !may_idle && start.elapsed() > limit / 2;
+            if is_old && response.status() != StatusCode::SWITCHING_PROTOCOLS {
                 // The connection is nearing its lifetime limit, which could cut off a later
                 // request. Ask the client to use a new connection instead.
                 set_headers(&mut response, &[("connection", "close")]);
@@ -110,21 +118,26 @@ async fn serve_requests<S: Stream>(
     });
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(deadline - Instant::now())
+        .header_read_timeout((!may_idle).then(|| deadline - Instant::now()))
         .max_headers(HEADERS_MAX)
         .max_buf_size(limits.header_bytes_max)
         .serve_connection(TokioIo::new(stream), service)
         .without_shutdown();
     let mut connection = pin!(connection);
-    let ended = if let Ok(ended) = timeout(limit, &mut connection).await {
-        ended
-    } else {
-        // Only a streaming response may outlive the limit, for as long as its session lasts.
-        let SessionEnd(session) = locked(&session_end).take()?;
-        tokio::select! {
-            ended = &mut connection => ended,
-            // Give the client time to read the final replies.
-            () = session.cancelled().then(|()| sleep(LAST_REPLIES_TIMEOUT)) => return None,
+    let ended = loop {
+        if let Ok(ended) = timeout(limit, &mut connection).await {
+            break ended;
+        }
+        // A streaming response outlives the limit for as long as its session lasts.
+        let stream_end = locked(&session_end).take();
+        match stream_end {
+            Some(SessionEnd(session)) => tokio::select! {
+                ended = &mut connection => break ended,
+                // Give the client time to read the final replies.
+                () = session.cancelled().then(|()| sleep(LAST_REPLIES_TIMEOUT)) => return None,
+            },
+            None if may_idle => {}
+            None => return None,
         }
     };
     let ended = ended.inspect_err(|error| {

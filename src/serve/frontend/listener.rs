@@ -12,6 +12,7 @@ use ringpost_base::util::lock::locked;
 use ringpost_base::util::networks::is_in;
 use ringpost_net::credentials::speaks_plain_http;
 use ringpost_net::listen::accept::{accept_all, limit_unsent_bytes};
+use ringpost_net::listen::idle::wait_for_first_byte;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, timeout_at};
@@ -71,6 +72,9 @@ impl Server {
 impl Admitted {
     async fn serve(mut self: Box<Self>, mut stream: TcpStream, endpoints: Endpoints) {
         let server = Arc::clone(&self.server);
+        if self.may_idle() {
+            wait_for_first_byte(&stream).await;
+        }
         let deadline = Instant::now() + server.config.connections.handshake_timeout;
         if let Ok(true) = timeout_at(deadline, has_proxy_header(&stream)).await {
             if !is_in(&server.config.trusted_proxies, self.remote.ip()) {
@@ -80,10 +84,7 @@ impl Admitted {
             let header = timeout_at(deadline, read_proxy_header(&mut stream)).await;
             match header.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into())) {
                 Ok(Some(client)) => {
-                    self.remote = client;
-                    if let AdmissionVerdict::Dropped(limit) =
-                        self.attribute_to(client, server.tls.is_some())
-                    {
+                    if let AdmissionVerdict::Dropped(limit) = self.attribute_to(client) {
                         server.reject(client, limit);
                         return;
                     }

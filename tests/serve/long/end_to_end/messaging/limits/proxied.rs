@@ -2,10 +2,10 @@
 //! the address that it is counted under.
 
 use std::io::Write as _;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, TcpStream};
 use std::time::Duration;
 
-use ringpost_testkit::{Cluster, Node, TIMEOUT, http, wait_until};
+use ringpost_testkit::{Cluster, Node, Signal, TIMEOUT, http, wait_until};
 
 use super::{LIMIT_LOOPBACK, OTHER_ADDRESS, closes_within, connect_from, handshake, request_from};
 
@@ -174,4 +174,65 @@ fn malformed_slow_and_untrusted_proxy_headers_are_rejected_and_counted() {
     expect_rejection("a slow header is counted");
     assert_eq!(status_after(PROXY, node, good), Some(101));
     node.wait_for_log("--trusted-proxies");
+}
+
+/// Requests `target` on an open connection. Returns the status, and whether the node will close it.
+fn get(stream: &mut TcpStream, target: &str, headers: &str) -> (u16, bool) {
+    let host = stream.peer_addr().unwrap();
+    let request = format!("GET {target} HTTP/1.1\r\nHost: {host}\r\n{headers}\r\n");
+    stream.write_all(request.as_bytes()).unwrap();
+    let response = http::read_response(stream).unwrap().0;
+    (
+        response.status,
+        response.header("connection") == Some("close"),
+    )
+}
+
+#[test]
+fn a_proxys_idle_connections_stay_open_on_both_ports_until_the_node_stops() {
+    let mut cluster = cluster(&["--handshake-timeout", "1s"]);
+    let node = &cluster.nodes[0];
+    let ports = [node.listen, node.admin];
+    let mut used = ports.map(|port| connect_from(PROXY, port));
+    let mut unused = ports.map(|port| connect_from(PROXY, port));
+    for stream in &mut used {
+        assert_eq!(get(stream, "/healthz", ""), (200, false));
+    }
+    // A connection with a PROXY header belongs to a single client.
+    let mut passed_through = connect_from(PROXY, node.listen);
+    let header = b"PROXY TCP4 192.0.3.1 10.0.0.1 4711 80\r\n";
+    passed_through.write_all(header).unwrap();
+    // The admin port's timeout of 10 s also outlasts the lifetime of a client's connection.
+    let others = ports.map(|port| connect_from(OTHER_ADDRESS, port));
+    for mut stream in others.into_iter().chain([passed_through]) {
+        assert!(closes_within(&mut stream, Duration::from_secs(60)));
+    }
+    for stream in used.iter_mut().chain(&mut unused) {
+        assert_eq!(get(stream, "/healthz", ""), (200, false));
+    }
+    cluster.nodes[0].signal(Signal::Terminate);
+    for stream in used.iter_mut().chain(&mut unused) {
+        assert!(closes_within(stream, TIMEOUT));
+    }
+}
+
+#[test]
+fn a_proxys_idle_connection_does_not_count_against_its_last_client() {
+    let cluster = cluster(&["--max-connections-per-address", "1"]);
+    let mut pool = [(); 3].map(|()| connect_from(PROXY, cluster.nodes[0].listen));
+    for stream in &mut pool {
+        let forwarded = "X-Forwarded-For: 192.0.3.1\r\n";
+        assert_eq!(get(stream, "/locate?user=a", forwarded), (200, false));
+    }
+}
+
+#[test]
+fn a_proxys_idle_connections_cannot_fill_the_admin_port() {
+    let cluster = cluster(&[]);
+    let admin = cluster.nodes[0].admin;
+    let mut pool: Vec<_> = (0..1024).map(|_| connect_from(PROXY, admin)).collect();
+    wait_until(3 * TIMEOUT, "a probe gets through", || {
+        http::get(admin, "/healthz").is_ok_and(|response| response.status == 200)
+    });
+    assert_eq!(get(&mut pool[0], "/healthz", ""), (200, false));
 }
