@@ -194,6 +194,13 @@ impl Postgres {
         session
     }
 
+    /// Returns whether `psql` can log in with this URL.
+    pub fn accepts(&self, url: &str) -> bool {
+        let mut command = Command::new(self.bin_dir.join("psql"));
+        let output = command.args(["-Xw", "--command=SELECT", url]).output();
+        output.expect("psql starts").status.success()
+    }
+
     /// Opens a session at the given URL, with default settings.
     pub fn session_at(&self, url: &str) -> Psql {
         let mut command = Command::new(self.bin_dir.join("psql"));

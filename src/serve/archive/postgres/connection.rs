@@ -1,16 +1,20 @@
 //! Database connections. Every statement has a timeout, and no transaction leaves settings behind
 //! in the session.
 
+use std::collections::BTreeSet;
 use std::error::Error;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::{join_all, join3};
-use ringpost_base::tls::certificate_reason;
+use ringpost_base::util::lock::locked;
+use rustls::ClientConfig;
 use tokio::time::{Instant, timeout_at};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::tls::MakeTlsConnect;
 use tokio_postgres::types::{FromSqlOwned, ToSql, Type};
-use tokio_postgres::{Client, NoTls, Row, Socket};
+use tokio_postgres::{Client, Config, NoTls, Row, Socket};
 use tokio_postgres_rustls::MakeRustlsConnect;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -19,7 +23,7 @@ use crate::postgres::PostgresLogin;
 
 /// Client-side timeout for connecting and for each statement. It is longer than the server-side
 /// timeouts, which produce more informative errors.
-const TIMEOUT: Duration = Duration::from_secs(15);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a statement may wait for a table or row lock. This is below the default
 /// `deadlock_timeout`, so that if an operator's multi-table statement deadlocks with one of our
 /// transactions, ours is the one that is aborted.
@@ -64,6 +68,11 @@ pub(super) enum DatabaseError {
     Driver(#[from] tokio_postgres::Error),
     #[error("the request timed out")]
     Timeout,
+    #[error("cannot resolve the host name: {0}")]
+    Lookup(std::io::Error),
+    /// Several addresses were tried. Has the description and the error of each.
+    #[error("no host can be used ({})", describe_all(.0))]
+    NoHost(Vec<(String, DatabaseError)>),
     #[error("its encoding is {0}, but messages require UTF8")]
     Encoding(String),
     #[error(transparent)]
@@ -98,6 +107,10 @@ impl DatabaseError {
     pub fn kind(&self) -> String {
         match self {
             Self::Driver(error) => error.code().map_or("", SqlState::code).to_owned(),
+            Self::NoHost(failures) => {
+                let kinds: BTreeSet<_> = failures.iter().map(|(_, error)| error.kind()).collect();
+                Vec::from_iter(kinds).join(",")
+            }
             own => own.to_string(),
         }
     }
@@ -155,37 +168,76 @@ fn describe(error: &tokio_postgres::Error) -> String {
     };
     let inner = cause.downcast_ref().and_then(std::io::Error::get_ref);
     match inner.and_then(|wrapped| wrapped.downcast_ref()) {
-        Some(rustls::Error::InvalidCertificate(reason)) => {
-            certificate_reason(reason, "--postgres-ca")
-        }
+        Some(rustls::Error::InvalidCertificate(reason)) => super::tls::reason(reason),
         _ => format!("{error}: {cause}"),
+    }
+}
+
+fn describe_all(failures: &[(String, DatabaseError)]) -> String {
+    let each = failures.iter().map(|(at, error)| format!("{at}: {error}"));
+    each.collect::<Vec<_>>().join("; ")
+}
+
+/// What a node has seen of one server address, on all of its connections.
+#[derive(Default)]
+pub(super) struct Health {
+    failed_at: Mutex<Option<Instant>>,
+    /// How many statements have gone unanswered.
+    timeouts: AtomicU64,
+}
+
+impl Health {
+    /// Returns the time of the last failure, or `None` if a login has succeeded since.
+    pub fn failed_at(&self) -> Option<Instant> {
+        *locked(&self.failed_at)
+    }
+
+    /// Records the outcome of an attempt to reach the server.
+    pub fn record(&self, is_success: bool) {
+        *locked(&self.failed_at) = (!is_success).then(Instant::now);
     }
 }
 
 /// A raw connection on which the caller manages transactions. It closes on drop.
 pub(super) struct Session {
     client: Client,
+    server: Arc<Health>,
+    /// The server's count of timeouts when this session was opened.
+    earlier_timeouts: u64,
     _driver: AbortOnDropHandle<()>,
 }
 
 impl Session {
-    /// Connects and authenticates.
+    /// Connects to a primary among the login's hosts, and authenticates.
     pub async fn open(login: &PostgresLogin) -> Result<Self, DatabaseError> {
-        let mut config = login.config.clone();
-        if config.get_application_name().is_none() {
-            config.application_name("ringpost");
-        }
-        match login.tls.clone() {
-            Some(tls) => Self::open_with(&config, MakeRustlsConnect::new(tls)).await,
-            None => Self::open_with(&config, NoTls).await,
-        }
+        login.hosts.connect().await
     }
 
-    async fn open_with(
-        config: &tokio_postgres::Config,
-        tls: impl MakeTlsConnect<Socket, Stream: Send + 'static>,
+    /// Connects to the single address in `config`, which must be a primary. The caller must apply a
+    /// timeout.
+    pub async fn log_in(
+        config: &Config,
+        tls: Option<ClientConfig>,
+        server: Arc<Health>,
     ) -> Result<Self, DatabaseError> {
-        let (client, socket) = with_timeout(config.connect(tls)).await?;
+        let session = match tls {
+            Some(tls) => Self::log_in_with(config, MakeRustlsConnect::new(tls), server).await?,
+            None => Self::log_in_with(config, NoTls, server).await?,
+        };
+        let client = &session.client;
+        let row = client.query_typed_one("SELECT pg_is_in_recovery()", &[]);
+        if row.await?.try_get(0)? {
+            return Err(DatabaseError::Standby);
+        }
+        Ok(session)
+    }
+
+    async fn log_in_with(
+        config: &Config,
+        tls: impl MakeTlsConnect<Socket, Stream: Send + 'static>,
+        server: Arc<Health>,
+    ) -> Result<Self, DatabaseError> {
+        let (client, socket) = config.connect(tls).await?;
         // `SQL_ASCII` is acceptable because it stores arbitrary bytes.
         if let Some(encoding) = socket.parameter("server_encoding")
             && !matches!(encoding, "UTF8" | "SQL_ASCII")
@@ -196,13 +248,16 @@ impl Session {
         let driver = tokio::spawn(async move { drop(socket.await) });
         Ok(Self {
             client,
+            earlier_timeouts: server.timeouts.load(Ordering::Relaxed),
+            server,
             _driver: AbortOnDropHandle::new(driver),
         })
     }
 
     /// Executes one or more statements without parameters.
     pub async fn execute(&self, statements: &str) -> Result<(), DatabaseError> {
-        with_timeout(self.client.batch_execute(statements)).await
+        self.with_timeout(self.client.batch_execute(statements))
+            .await
     }
 
     /// Executes a single statement and returns its rows.
@@ -211,14 +266,33 @@ impl Session {
         statement: &str,
         parameters: &Parameters<'_>,
     ) -> Result<Vec<Row>, DatabaseError> {
-        with_timeout(self.client.query_typed(statement, parameters)).await
+        self.with_timeout(self.client.query_typed(statement, parameters))
+            .await
     }
 
     /// Executes a statement that returns a single value.
     pub async fn value<T: FromSqlOwned>(&self, statement: &str) -> Result<T, DatabaseError> {
-        Ok(with_timeout(self.client.query_typed_one(statement, &[]))
+        Ok(self
+            .with_timeout(self.client.query_typed_one(statement, &[]))
             .await?
             .try_get(0)?)
+    }
+
+    /// Awaits a request, failing after [`TIMEOUT`] even if the response has arrived by then. A node
+    /// that was paused must not act on stale rows.
+    async fn with_timeout<T>(
+        &self,
+        request: impl Future<Output = Result<T, tokio_postgres::Error>>,
+    ) -> Result<T, DatabaseError> {
+        let deadline = Instant::now() + TIMEOUT;
+        match timeout_at(deadline, request).await {
+            Ok(result) if Instant::now() < deadline => Ok(result?),
+            _ => {
+                self.server.timeouts.fetch_add(1, Ordering::Relaxed);
+                self.server.record(false);
+                Err(DatabaseError::Timeout)
+            }
+        }
     }
 }
 
@@ -242,9 +316,12 @@ impl Connection {
         }
     }
 
-    /// Returns true if the connection is known to be closed.
-    pub fn is_closed(&self) -> bool {
-        self.session.client.is_closed()
+    /// Returns true if the connection is closed, or if its server has gone silent on any connection
+    /// since. Otherwise, each of a pool's connections to a dead server would cost a timeout.
+    pub fn is_broken(&self) -> bool {
+        let session = &self.session;
+        session.client.is_closed()
+            || session.server.timeouts.load(Ordering::Relaxed) > session.earlier_timeouts
     }
 
     /// Executes a statement in its own transaction.
@@ -288,17 +365,5 @@ impl Connection {
         committed?;
         let mut rows = rows.into_iter();
         Ok(std::array::from_fn(|_| rows.next().unwrap_or_default()))
-    }
-}
-
-/// Awaits a database request, failing after [`TIMEOUT`] even if the response has arrived by then. A
-/// node that was paused must not act on stale rows.
-async fn with_timeout<T>(
-    request: impl Future<Output = Result<T, tokio_postgres::Error>>,
-) -> Result<T, DatabaseError> {
-    let deadline = Instant::now() + TIMEOUT;
-    match timeout_at(deadline, request).await {
-        Ok(result) if Instant::now() < deadline => Ok(result?),
-        _ => Err(DatabaseError::Timeout),
     }
 }

@@ -4,27 +4,25 @@ use std::error::Error as _;
 use std::sync::Arc;
 
 use ringpost_base::config::ConfigError;
-use ringpost_base::tls::RootCertificates;
+use ringpost_base::tls::{RootCertificates, client_config};
 use ringpost_common::config::PostgresConfig;
 use ringpost_net::credentials::files::{Files, Reloadable};
-use rustls::ClientConfig;
+use rustls::{ClientConfig, RootCertStore};
 use tokio_postgres::config::SslMode;
 
-use super::pinning::PinningVerifier;
+use super::hosts::{Host, Hosts};
+use super::tls::{NameCheck, Verifier};
 
 /// Everything needed to connect to the database.
 pub struct PostgresLogin {
-    pub config: tokio_postgres::Config,
-    /// Verifies the server's certificate and name. `None` if `sslmode=disable`.
-    pub tls: Option<ClientConfig>,
+    pub(super) hosts: Arc<Hosts>,
 }
 
 /// The parsed contents of `--postgres-url-file`.
 struct Url {
     config: tokio_postgres::Config,
-    /// Whether the URL specifies `verify-full`, in which case even a certificate pinned in
-    /// `--postgres-ca` must match the host name.
-    checks_name: bool,
+    hosts: Vec<Host>,
+    name_check: NameCheck,
 }
 
 /// An invalid database URL. The messages never include the URL, because it contains a password.
@@ -40,6 +38,10 @@ enum UrlError {
         "it has an unknown parameter, such as sslrootcert (use --postgres-ca) or schema (set the user's search_path)"
     )]
     UnknownParameter,
+    #[error("its target_session_attrs must be any, read-write or primary")]
+    SessionAttributes,
+    #[error("it must have one port for all hosts or one for each, and a hostaddr for each or none")]
+    UnevenLists,
 }
 
 impl PostgresLogin {
@@ -54,33 +56,48 @@ impl PostgresLogin {
         let ca = settings.ca.iter().map(|path| ("postgres-ca", path));
         let paths = [("postgres-url-file", url)].into_iter().chain(ca);
         let login = files.load(paths, |files| {
-            let Url {
-                config,
-                checks_name,
-            } = files[0].parse(parse_url)?;
+            let url = files[0].parse(parse_url)?;
             // The second file, if there is one, is `--postgres-ca`.
-            let roots = files
+            let verifier = files
                 .get(1)
-                .map(|file| file.parse(RootCertificates::from_pem));
-            let roots = roots.transpose()?.unwrap_or_default();
-            let tls = (config.get_ssl_mode() != SslMode::Disable).then(|| tls(&roots));
-            let mut tls = tls.transpose()?;
-            if let (Some(tls), Some(file)) = (&mut tls, files.get(1)) {
-                let verifier = file.parse(|pem| PinningVerifier::new(pem, checks_name))?;
-                tls.dangerous().set_certificate_verifier(Arc::new(verifier));
-            }
-            Ok(Self { config, tls })
+                .map(|file| file.parse(|pem| Verifier::new(pem, url.name_check)));
+            let verifier = verifier.transpose()?;
+            let tls = (url.config.get_ssl_mode() != SslMode::Disable).then(|| tls(verifier));
+            let hosts = Hosts::new(url.config, url.hosts, tls.transpose()?);
+            Ok(Self { hosts })
         });
         login.map(Some)
     }
+
+    /// Creates a login without TLS.
+    #[cfg(test)]
+    pub(crate) fn plain(url: &str) -> Self {
+        let url = parse_url(url.as_bytes()).expect("a valid URL");
+        let hosts = Hosts::new(url.config, url.hosts, None);
+        Self { hosts }
+    }
 }
 
-fn tls(roots: &RootCertificates) -> Result<ClientConfig, ConfigError> {
-    let config = roots.config().map_err(|error| {
-        let reason = format!("{error}; specify a file, or set sslmode=disable in the URL");
-        ConfigError::new("postgres-ca", "", reason)
-    })?;
-    let mut config = Arc::unwrap_or_clone(config);
+/// Without a verifier, this trusts the system's roots, and checks the name in every mode, because
+/// anyone can get a certificate from a public CA.
+fn tls(verifier: Option<Verifier>) -> Result<ClientConfig, ConfigError> {
+    let invalid = |reason: String| ConfigError::new("postgres-ca", "", reason);
+    let config = match verifier {
+        Some(_) => {
+            client_config(RootCertStore::empty()).map_err(|error| invalid(error.to_string()))
+        }
+        None => RootCertificates::system().config().map_err(|error| {
+            invalid(format!(
+                "{error}; specify a file, or set sslmode=disable in the URL"
+            ))
+        }),
+    };
+    let mut config = Arc::unwrap_or_clone(config?);
+    if let Some(verifier) = verifier {
+        config
+            .dangerous()
+            .set_certificate_verifier(Arc::new(verifier));
+    }
     // PostgreSQL 17 and later reject any other ALPN protocol.
     config.alpn_protocols = vec![b"postgresql".to_vec()];
     Ok(config)
@@ -88,26 +105,39 @@ fn tls(roots: &RootCertificates) -> Result<ClientConfig, ConfigError> {
 
 fn parse_url(file: &[u8]) -> Result<Url, UrlError> {
     let url = std::str::from_utf8(file).map_err(|_| UrlError::Malformed)?;
-    let checks_name = url.contains("sslmode=verify-full");
+    let name_check = if url.contains("sslmode=verify-full") {
+        NameCheck::Always
+    } else if url.contains("sslmode=verify-ca") {
+        NameCheck::Never
+    } else {
+        NameCheck::UnlessPinned
+    };
     // The driver does not support these two modes, so pass it `require` and let our TLS
     // configuration do the verification.
     let url = url.trim().replace("sslmode=verify-full", "sslmode=require");
     let url = url.replace("sslmode=verify-ca", "sslmode=require");
+    // Nor does it support this value, but a node never uses a standby anyway.
+    let url = url.replace("target_session_attrs=primary", "target_session_attrs=any");
     let config = url.parse::<tokio_postgres::Config>().map_err(|error| {
         // The driver's errors can be distinguished only by their text, which may include part of
         // the password.
         match error.source().map(ToString::to_string) {
             Some(reason) if reason.contains("`sslmode`") => UrlError::SslMode,
+            Some(reason) if reason.contains("`target_session_attrs`") => {
+                UrlError::SessionAttributes
+            }
             Some(reason) if reason.starts_with("unknown option") => UrlError::UnknownParameter,
             _ => UrlError::Malformed,
         }
     })?;
-    if config.get_hosts().is_empty() || url.contains('\n') {
+    let hosts = Host::list(&config).ok_or(UrlError::UnevenLists)?;
+    if hosts.is_empty() || url.contains('\n') {
         return Err(UrlError::Malformed);
     }
     Ok(Url {
         config,
-        checks_name,
+        hosts,
+        name_check,
     })
 }
 
@@ -129,6 +159,15 @@ mod tests {
                 Err(UrlError::UnknownParameter),
             ),
             ("postgres://h/a\npostgres://h/b", Err(UrlError::Malformed)),
+            (
+                "postgres://a,b?target_session_attrs=primary",
+                Ok(SslMode::Prefer),
+            ),
+            (
+                "postgres://a,b?target_session_attrs=standby",
+                Err(UrlError::SessionAttributes),
+            ),
+            ("postgres://a,b?hostaddr=::1", Err(UrlError::UnevenLists)),
             ("mysql://h/d", Err(UrlError::Malformed)),
             ("", Err(UrlError::Malformed)),
         ] {

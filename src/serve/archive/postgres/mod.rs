@@ -8,12 +8,13 @@
 
 mod connection;
 mod failures;
+mod hosts;
 mod login;
 mod outbox;
-mod pinning;
 mod pool;
 mod schema;
 mod store;
+mod tls;
 
 pub use self::login::PostgresLogin;
 pub use self::outbox::OutboxRelay;

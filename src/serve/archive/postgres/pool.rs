@@ -33,8 +33,8 @@ impl managed::Manager for ConnectionManager {
         connection: &mut Connection,
         metrics: &Metrics,
     ) -> RecycleResult<DatabaseError> {
-        if connection.is_closed() || metrics.age() >= AGE_MAX {
-            return Err(RecycleError::message("closed or old"));
+        if connection.is_broken() || metrics.age() >= AGE_MAX {
+            return Err(RecycleError::message("broken or old"));
         }
         Ok(())
     }

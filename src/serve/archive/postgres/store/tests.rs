@@ -23,10 +23,9 @@ async fn postgresql_passes_the_conformance_suite() {
     server.configure("fsync = off");
     server.start();
     let mut sql = server.session();
-    let login = Arc::new(Reloadable::from_pointee(PostgresLogin {
-        config: server.url().parse().expect("a valid URL"),
-        tls: None,
-    }));
+    let login = Arc::new(Reloadable::from_pointee(PostgresLogin::plain(
+        &server.url(),
+    )));
     let router = Arc::new(with_silent_peer().0);
 
     let mut failed = Vec::new();

@@ -2,9 +2,7 @@
 
 use std::fs;
 
-use rcgen::{
-    BasicConstraints, CertificateParams, DnType, IsCa, KeyPair, generate_simple_self_signed,
-};
+use rcgen::generate_simple_self_signed;
 use ringpost_testkit::postgres::{
     PASSWORD, Postgres, Psql, relay_of, wait_archive_state, with_url,
 };
@@ -62,29 +60,6 @@ fn serves_without_the_database_until_its_certificate_is_trusted() {
     let is_encrypted = "SELECT ssl FROM pg_stat_ssl JOIN pg_stat_activity USING (pid) WHERE application_name = 'ringpost'";
     assert_eq!(sql.run(is_encrypted), ["t"]);
     assert!(!node.log_text().contains(PASSWORD));
-}
-
-#[test]
-fn trusts_a_certificate_made_as_in_the_postgresql_manual() {
-    let cluster = Cluster::reserve(1);
-    let Some(database) = Postgres::for_cluster(&cluster) else {
-        return;
-    };
-    let mut parameters = CertificateParams::default();
-    let key = KeyPair::generate().expect("a key");
-    parameters
-        .distinguished_name
-        .push(DnType::CommonName, cluster.ip.to_string());
-    parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let certificate = parameters.self_signed(&key).expect("a certificate").pem();
-    database.write("cert.pem", &certificate);
-    database.write("key.pem", &key.serialize_pem());
-    database.configure("ssl = on\nssl_cert_file = '../cert.pem'\nssl_key_file = '../key.pem'");
-    database.start();
-    let ca = cluster.directory.join("ca.pem");
-    fs::write(&ca, certificate).expect("the file is writable");
-    let cluster = cluster.with(&["--postgres-ca", &ca.display().to_string()]);
-    relay_of(&database.as_outbox_of(cluster, "verify-full").started());
 }
 
 #[test]

@@ -1,10 +1,12 @@
 //! The archive and the outbox, tested against a real PostgreSQL server.
 
 mod archive;
+mod certificates;
 mod changes;
 mod connection;
 mod failover;
 mod faults;
+mod hosts;
 mod outbox;
 mod partitions;
 mod passivation;
