@@ -20,7 +20,7 @@ fn parameters(subject: &str, alternative: &[&str]) -> CertificateParams {
 }
 
 fn sign(parameters: CertificateParams, issuer: Option<&Signed>) -> Signed {
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     match issuer {
         Some(issuer) => CertifiedIssuer::signed_by(parameters, key, issuer),
         None => CertifiedIssuer::self_signed(parameters, key),
