@@ -108,7 +108,8 @@ fn connects(database: &Postgres, ca: &Path, mode: &str) -> (bool, bool) {
     wait_until(3 * TIMEOUT, "the node has judged the certificate", || {
         is_connected() || logs("its certificate")
     });
-    let psql = database.accepts(&format!("{url}&sslrootcert={ca}"));
+    // libpq cannot bind a password login to a certificate that is signed with Ed25519.
+    let psql = database.accepts(&format!("{url}&sslrootcert={ca}&channel_binding=disable"));
     (psql, is_connected())
 }
 
