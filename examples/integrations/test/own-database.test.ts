@@ -43,6 +43,10 @@ describeApp("an app with its own database", app, (stack) => {
     assert.deepEqual(saved(), texts);
   }
 
+  function post(body: object) {
+    return fetch(`${stack.backend.url}/api/chat`, { method: "POST", body: JSON.stringify(body) });
+  }
+
   async function expectWarning(device: Device, pattern: RegExp) {
     await until("the page warns", () => device.warnings.length > 0);
     assert.match(device.warnings.splice(0).join("\n"), pattern);
@@ -69,6 +73,63 @@ describeApp("an app with its own database", app, (stack) => {
     await devices[0].stop();
     await allAgree(chat, devices, history);
     await allAgree(chat, [await stack.open(chat)], history);
+  });
+
+  for (const trigger of ["submit-message", "regenerate-message"]) {
+    stack.test(`another device's ${trigger} keeps the parts that the room omits`, async (chat) => {
+      const saved = (): UIMessage[] =>
+        JSON.parse(String(query("SELECT messages FROM chats WHERE id = ?", chat)?.messages));
+      const laptop = await stack.open(chat);
+      const url = `data:image/png;base64,${"A".repeat(100_000)}`;
+      const parts = [{ type: "file", mediaType: "image/png", url }];
+      const photo = { id: "photo", role: "user", parts };
+      const response = post({ id: chat, trigger: "submit-message", messages: [photo] });
+      (await stack.model.nextCall()).say("A cat.").end();
+      await (await response).text();
+      await laptop.locate("messages").getByText("A cat.").waitFor();
+      await laptop.locate("stop").waitFor({ state: "hidden" });
+
+      // The page has no button to regenerate, so rewrite its request.
+      await laptop.page.route("**/api/chat", (route) => {
+        const body = route.request().postDataJSON();
+        if (trigger === "submit-message") return route.continue();
+        const messages = body.messages.slice(0, 1);
+        return route.continue({ postData: { ...body, trigger, messageId: "photo", messages } });
+      });
+      await laptop.send("Sure?");
+      (await stack.model.nextCall()).say("A dog.").end();
+      await until("the chat is saved", () => textOf(saved().at(-1)!) === "A dog.");
+      assert.deepEqual(saved()[0], photo);
+    });
+  }
+
+  stack.test("an edit replaces the saved message", async (chat) => {
+    insert(chat, USER, ["Helo", "Hi!"]);
+    await fetch(`${stack.backend.url}/api/chats/${chat}`);
+    const messages = [{ id: "old-0", role: "user", parts: [{ type: "text", text: "Hello" }] }];
+    const response = post({ id: chat, trigger: "submit-message", messageId: "old-0", messages });
+    (await stack.model.nextCall()).say("Hey!").end();
+    await (await response).text();
+    await allAgree(chat, [], ["Hello", "Hey!"]);
+  });
+
+  stack.test("a tool call keeps its saved output, and a waiting one gets its own", async (chat) => {
+    const call = (toolCallId: string, state: object) =>
+      ({ type: "tool-search", toolCallId, input: {}, ...state });
+    const found = (id: string) => call(id, { state: "output-available", output: "found" });
+    const omitted = call("a", { state: "output-error", errorText: "omitted" });
+    const turn = (parts: object[]) => ({ id: "tools", role: "assistant", parts });
+    const prompt = (id: string) => ({ id, role: "user", parts: [{ type: "text", text: id }] });
+    const before = [prompt("one"), turn([found("a"), call("b", { state: "input-available" })])];
+    query("INSERT INTO chats VALUES (?, ?, ?)", chat, USER, JSON.stringify(before));
+    await fetch(`${stack.backend.url}/api/chats/${chat}`);
+    const messages = [prompt("one"), turn([omitted, found("b")]), prompt("two")];
+    const response = post({ id: chat, trigger: "submit-message", messages });
+    (await stack.model.nextCall()).say("Done.").end();
+    await (await response).text();
+    await allAgree(chat, [], ["one", "", "two", "Done."]);
+    const row = query("SELECT messages FROM chats WHERE id = ?", chat);
+    assert.deepEqual(JSON.parse(String(row?.messages))[1], turn([found("a"), found("b")]));
   });
 
   stack.test("the app's own authorization still applies", async (chat) => {
