@@ -32,21 +32,30 @@ services:
   app1:
     <<: *instance
     ports: ["127.0.0.1:7001:7001"]
+    volumes: ["app1-tmp:/tmp"]
     environment:
       <<: *settings
       RINGPOST_ADVERTISE_PEER: app1:7101
   app2:
     <<: *instance
     ports: ["127.0.0.1:7002:7001"]
+    volumes: ["app2-tmp:/tmp"]
     environment:
       <<: *settings
       RINGPOST_ADVERTISE_PEER: app2:7101
   app3:
     <<: *instance
     ports: ["127.0.0.1:7003:7001"]
+    volumes: ["app3-tmp:/tmp"]
     environment:
       <<: *settings
       RINGPOST_ADVERTISE_PEER: app3:7101
+
+# A node that exits with a state that no app has taken writes the only copy to /tmp.
+volumes:
+  app1-tmp:
+  app2-tmp:
+  app3-tmp:
 
 secrets:
   cluster_secret:

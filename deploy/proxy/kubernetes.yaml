@@ -123,11 +123,11 @@ spec:
               value: "[$(POD_IP)]:7101"
             - name: RINGPOST_CLUSTER_SECRET_FILE
               value: /etc/ringpost/secrets/cluster
-            # Replace these private ranges with the addresses of your ingress controller. If it is
-            # not listed, all clients share the limits of one address, and an app that redirects to
-            # HTTPS does so forever. Whoever is listed can forge a client's address.
+            # Replace this with the addresses or networks of your ingress controller, separated by
+            # commas. If it is not listed, all clients share the limits of one address, and an app
+            # that redirects to HTTPS does so forever. Whoever is listed can forge a client's address.
             - name: RINGPOST_TRUSTED_PROXIES
-              value: 10.0.0.0/8,172.16.0.0/12,192.168.0.0/16,fc00::/7
+              value: YOUR_INGRESS_ADDRESSES
             - name: RINGPOST_LOG_FORMAT
               value: json
           ports:
@@ -184,7 +184,13 @@ spec:
             - name: ringpost-secrets
               mountPath: /etc/ringpost/secrets
               readOnly: true
+            - name: tmp
+              mountPath: /tmp
       volumes:
         - name: ringpost-secrets
           secret:
             secretName: ringpost-proxy
+        # A node that exits with a state that no app has taken writes the only copy to /tmp. This
+        # outlasts the container, but not the pod. With a handoff route, use a ReadWriteMany claim.
+        - name: tmp
+          emptyDir: {}

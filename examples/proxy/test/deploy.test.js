@@ -16,6 +16,7 @@ import { platform, PYTHON, read, ROOT, scratch, START_MS, until, withoutPython }
 
 const REPOSITORY = join(ROOT, "../..");
 const ROOMS = 20;
+const INGRESS_PLACEHOLDER = "YOUR_INGRESS_ADDRESSES";
 
 const succeeds = (program, ...args) => spawnSync(program, args).status === 0;
 const skip = platform.withoutCluster;
@@ -73,14 +74,14 @@ function compose(index, _address, secrets) {
   };
 }
 
-function kubernetes(_index, address, secrets) {
+function kubernetes(_index, address, secrets, ingress = "10.1.2.4,fd00:1::4") {
   const [container] = pod.containers;
   assert.equal(container.command, undefined);
   const env = { ...image.env };
   for (const { name, value, valueFrom } of container.env) {
     if (valueFrom) assert.equal(valueFrom.fieldRef.fieldPath, "status.podIP");
     const expanded = value?.replace(/\$\((\w+)\)/g, (_, earlier) => env[earlier]) ?? address;
-    env[name] = expanded.replace(container.volumeMounts[0].mountPath, secrets);
+    env[name] = expanded.replace(container.volumeMounts[0].mountPath, secrets).replace(INGRESS_PLACEHOLDER, ingress);
   }
   const probe = ({ httpGet: { port, path }, timeoutSeconds }) => ({
     command: curl("--max-time", `${timeoutSeconds}`, urlOf(address, portOf(port)) + path),
@@ -103,6 +104,7 @@ function kubernetes(_index, address, secrets) {
 function systemd(index, address, secrets) {
   const host = `app${index + 1}.example`;
   const env = variablesIn(valuesOf(unit, "Environment=").map((it) => it.replace("%H", host)));
+  env.TMPDIR = secrets;
   assert.match(directive("LoadCredential"), /^cluster:/);
   return {
     command: withOurBinary(directive("ExecStart").replace("${CREDENTIALS_DIRECTORY}", secrets).split(" ")),
@@ -129,6 +131,24 @@ for (const describe of [compose, kubernetes, systemd]) {
     assert.ok(graceSeconds >= 100);
   });
 }
+
+test("a pod does not start until its trusted proxies are set", { skip }, (t) => {
+  const { command, env } = kubernetes(0, "10.1.2.3", secretsDirectory(t), INGRESS_PLACEHOLDER);
+  const [program, ...args] = command.toSpliced(command.indexOf("--"), 0, "--check");
+  const { status, stderr } = spawnSync(program, args, { env: { ...env, PATH: process.env.PATH }, encoding: "utf8" });
+  assert.notEqual(status, 0);
+  assert.match(stderr, /trusted.proxies/i);
+});
+
+test("a state that a node writes to its temporary directory outlasts the container or service", () => {
+  const { services, volumes } = parse(read("deploy/proxy/compose.yaml"), { merge: true });
+  const mounts = Object.values(services).flatMap((service) => service.volumes);
+  assert.deepEqual(mounts, Object.keys(volumes).map((name) => `${name}:/tmp`));
+  assert.equal(mounts.length, 3);
+  const { name } = pod.containers[0].volumeMounts.find(({ mountPath }) => mountPath === "/tmp");
+  assert.ok(pod.volumes.some((volume) => volume.name === name));
+  assert.equal(directive("Environment=TMPDIR"), `%S/${directive("StateDirectory")}`);
+});
 
 test("the seeds in Kubernetes include every pod, also one that is starting or terminating", () => {
   const peers = ofKind("Service").find(({ spec }) => spec.clusterIP === "None").spec;
