@@ -54,6 +54,9 @@ pub struct CheckMember {
     /// Whether the user appears not to be a member. If so, and the room is passive, the reply is
     /// [`Outcome::NoMember`].
     pub is_stranger: bool,
+    /// The users whose presence the session watches as members of the room.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub watched: Vec<UserId>,
 }
 
 impl Rpc for CheckMember {
@@ -74,11 +77,16 @@ impl Command for CheckMember {
 
     fn execute(self, tx: &mut Transaction<'_>) -> Result<MemberCheck, Outcome> {
         let room = Conversation::new(tx.view(), &self.room);
-        Ok(check(&room, &self.user, self.not_before))
+        let mut reply = check(&room, &self.user, self.not_before);
+        if let MemberCheck::Member { changed, .. } = &mut reply {
+            changed.removed = self.watched;
+            changed.removed.retain(|user| room.record(user).is_none());
+        }
+        Ok(reply)
     }
 }
 
-/// Computes the reply to [`CheckMember`].
+/// Computes the reply to a [`CheckMember`] that watches nobody.
 pub fn check(room: &Conversation<'_>, user: &UserId, not_before: Version) -> MemberCheck {
     let Some((member, version)) = room.record(user) else {
         return if room.is_removed(user) {
@@ -97,6 +105,7 @@ pub fn check(room: &Conversation<'_>, user: &UserId, not_before: Version) -> Mem
         changed: ChangedData {
             room: room_data::changed_after(room, from),
             prefs: (details.prefs_version > from).then(|| details.prefs.clone()),
+            removed: Vec::new(),
         },
     }
 }
@@ -126,4 +135,7 @@ pub enum MemberCheck {
 pub struct ChangedData {
     pub room: Option<Data>,
     pub prefs: Option<Prefs>,
+    /// Those of [`CheckMember::watched`] who are no longer members.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub removed: Vec<UserId>,
 }

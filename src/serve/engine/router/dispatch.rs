@@ -1203,6 +1203,20 @@ impl Router {
         self.with_shard(key, |shard, ctx| shard.presence.unwatch(ctx, session, key));
     }
 
+    /// Stops other users' sessions from watching `user` as a member of `room`. The user's own
+    /// sessions wait for their membership check.
+    fn unwatch_member(&self, user: &UserId, room: &RoomName) {
+        let key = StreamKey::from(user);
+        let watchers = self.lock(&key).presence.watchers(&key);
+        for session in watchers.iter().filter(|session| session.user() != user) {
+            if session.change_subscriptions(|all| all.unwatch_member(user, |it| it == room))
+                && let Some(control) = self.session_control()
+            {
+                control.membership_ended(session, room);
+            }
+        }
+    }
+
     /// Propagates the `info` from a session's new token to all of its rooms.
     pub(crate) fn renew_session_info(&self, session: &Arc<Session>) {
         let rooms = session.subscriptions(Subscriptions::rooms);
@@ -2351,6 +2365,7 @@ impl Router {
                     control.membership_ended(&session, &room);
                 }
             }
+            Job::MemberRemoved(user, room) => self.unwatch_member(&user, &room),
             Job::PageArrived(session) => {
                 // The budget reserved for the page is available again, both to this session's other
                 // rooms and to other sessions.

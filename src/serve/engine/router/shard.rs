@@ -190,6 +190,8 @@ pub(super) enum Job {
     Subscribe(NewConversation<Session>),
     /// See [`rooms::Effect::MembershipEnded`].
     MembershipEnded(Arc<Session>, RoomName),
+    /// See [`rooms::Effect::MemberRemoved`].
+    MemberRemoved(UserId, RoomName),
     /// See [`rooms::Effect::PageArrived`].
     PageArrived(Arc<Session>),
     Propagate(Box<Propagation<Continuation>>),
@@ -1083,6 +1085,7 @@ impl Shard {
             Effect::MembershipEnded(session, room) => {
                 self.defer(Job::MembershipEnded(session, room));
             }
+            Effect::MemberRemoved(user, room) => self.defer(Job::MemberRemoved(user, room)),
         }
     }
 

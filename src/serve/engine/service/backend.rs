@@ -307,6 +307,7 @@ impl BackendService {
             user: user.clone(),
             not_before: Version::default(),
             is_stranger: false,
+            watched: Vec::new(),
         };
         Ok(match self.call_owner(request).await? {
             MemberCheck::Member { grant, .. } => Some(grant),

@@ -78,6 +78,7 @@ impl AssumedMembership {
                 user: user.clone(),
                 not_before: Version::default(),
                 is_stranger: self.permissions.is_none(),
+                watched: Vec::new(),
             };
             match router.call(&owner, request, deadline).await {
                 Err(Outcome::Busy | Outcome::NotOwner) => sleep(TICK).await,

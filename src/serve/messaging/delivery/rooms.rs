@@ -154,9 +154,10 @@ pub enum Effect<S, C> {
     PageArrived(Arc<S>),
     /// Join a room on behalf of a session whose protocol supports only subscriptions.
     Subscribe(NewConversation<S>),
-    /// Revoke the permissions that a session derived from a membership, either its own or that of a
-    /// member whose presence it watches.
+    /// Revoke the permissions that a session derived from its own membership.
     MembershipEnded(Arc<S>, RoomName),
+    /// Stop this node's sessions from watching a user's presence as a member of the room.
+    MemberRemoved(UserId, RoomName),
     /// Listeners were notified that messages may be missing.
     Gap(RoomName),
     /// A full room queue dropped messages whose sender did not request a receipt.
@@ -589,6 +590,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
                 user,
                 not_before: room.not_before(fetch.session).unwrap_or_default(),
                 is_stranger: false,
+                watched: session.subscriptions(|all| all.watched_members(name)),
             })
         } else {
             let grant = room.grant(fetch.session);
@@ -1180,19 +1182,9 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         let Some(room) = self.by_name.get(name) else {
             return;
         };
-        // Sessions that watched the removed user's presence as a member of this room must stop.
-        if change.kind == MemberChangeKind::Removed && is_for_all {
-            for session in room
-                .listeners()
-                .filter(|session| *session.user() != change.user)
-            {
-                if session.change_subscriptions(|all| {
-                    all.unwatch_member(&change.user, |room| room == name)
-                }) {
-                    self.effects
-                        .push(Effect::MembershipEnded(Arc::clone(session), name.clone()));
-                }
-            }
+        if change.kind == MemberChangeKind::Removed {
+            let removed = Effect::MemberRemoved(change.user.clone(), name.clone());
+            self.effects.push(removed);
         }
         // Find the listeners that need individual handling. These are the user's own sessions,
         // except that room data concerns every listener with a pending check.
@@ -1294,6 +1286,9 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
                 changed,
                 ..
             }) => {
+                let removed = changed.removed.iter().cloned();
+                self.effects
+                    .extend(removed.map(|user| Effect::MemberRemoved(user, name.clone())));
                 // A client that is only now learning of the membership will request its room list
                 // instead.
                 if is_welcomed && result.notice.is_none() {

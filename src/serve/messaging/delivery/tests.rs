@@ -687,7 +687,9 @@ impl Member {
     /// Responds to the session's pending check. Returns whether the hint's waiter was notified.
     fn check(&mut self, member_check: MemberCheck) -> bool {
         let ctx = self.node.ctx();
-        let Some(rooms::Effect::Request(request)) = self.rooms.next_effect(&ctx) else {
+        let effect = std::iter::from_fn(|| self.rooms.next_effect(&ctx))
+            .find(|effect| !matches!(effect, rooms::Effect::MemberRemoved(..)));
+        let Some(rooms::Effect::Request(request)) = effect else {
             panic!("expected a request to the owner");
         };
         let response = Response::of::<CheckMember>(Ok(member_check));

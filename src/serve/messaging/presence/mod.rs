@@ -501,6 +501,11 @@ impl<S: SessionHandle> Presence<S> {
         }
     }
 
+    /// Returns the local sessions that subscribe to the presence of a user or room.
+    pub fn watchers(&self, key: &StreamKey) -> Vec<Arc<S>> {
+        self.watches.watchers(key).cloned().collect()
+    }
+
     fn subscribe_at_owner(&mut self, ctx: &Context<'_>, key: &StreamKey) {
         let owner = ctx.owner_of(key);
         self.watches.set_owner(key, owner.clone());

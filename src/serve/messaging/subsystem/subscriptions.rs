@@ -391,6 +391,13 @@ impl Subscriptions {
         true
     }
 
+    /// Returns the users who are watched as members of `room`.
+    pub fn watched_members(&self, room: &RoomName) -> Vec<UserId> {
+        let all = self.watched_members.iter();
+        let own = all.filter(|(_, rooms)| rooms.contains(room));
+        own.map(|(user, _)| user.clone()).collect()
+    }
+
     /// Stops watching `user` as a member of each room that matches `should_remove`. Returns whether
     /// any room matched.
     pub fn unwatch_member(

@@ -118,6 +118,7 @@ pub fn requests() -> Vec<(&'static str, Request)> {
             room: lobby(),
             user: user("bob"),
             not_before: VERSION,
+            watched: Vec::new(),
         }),
         request(Summarize {
             room: lobby(),
@@ -228,6 +229,7 @@ pub fn replies() -> Vec<(&'static str, ReplyBody)> {
             changed: ChangedData {
                 room: Some(data()),
                 prefs: Some(prefs()),
+                removed: Vec::new(),
             },
         }),
         reply::<Summarize>(summary()),

@@ -13,9 +13,13 @@ struct Chat {
 
 impl Chat {
     fn new(rooms: &Value) -> Self {
+        Self::on(2, rooms)
+    }
+
+    fn on(nodes: usize, rooms: &Value) -> Self {
         let issuer = Issuer::new("k");
         let keys = KeyFile::of(&[&issuer]);
-        let cluster = Cluster::reserve(2).with(&["--jwt-keys", keys.name()]);
+        let cluster = Cluster::reserve(nodes).with(&["--jwt-keys", keys.name()]);
         let cluster = cluster.with_rules("").started();
         for (room, users) in rooms.as_object().expect("rooms by name") {
             for user in users.as_array().expect("a list of users") {
@@ -50,6 +54,11 @@ impl Chat {
 
     fn remove(&self, room: &str, user: &str) {
         self.cluster.nodes[0].call_admin("DELETE", &format!("/v1/rooms/{room}/members/{user}"), "");
+    }
+
+    fn update(&self, room: &str, changes: &Value) {
+        let target = format!("/v1/rooms/{room}/members");
+        self.cluster.nodes[0].call_admin("PATCH", &target, &changes.to_string());
     }
 
     fn reload(&self, rules: &str) {
@@ -160,4 +169,32 @@ fn subscription_lasts_while_any_of_its_grants_remains() {
     });
     chat.remove("b", "ann");
     assert_eq!(revoked(&mut ann, 2), ["ann", "both"]);
+}
+
+#[test]
+fn a_removal_ends_the_subscription_after_the_room_has_grown_large() {
+    let chat = Chat::new(&json!({"team": ["ann", "bob", "cy"]}));
+    let mut ann = chat.connect("ann");
+    assert!(members(&mut ann, "team", true)["online"].is_object());
+    let added: Vec<_> = (0..100).map(|number| format!("u{number}")).collect();
+    chat.update("team", &json!({"add": added}));
+    chat.remove("team", "bob");
+    assert_eq!(revoked(&mut ann, 1), ["bob"]);
+    let _online = ["bob", "cy"].map(|user| chat.connect(user));
+    expect_online(&mut ann, "cy");
+}
+
+#[test]
+fn a_removal_ends_the_subscription_even_if_the_session_misses_its_event() {
+    let chat = Chat::on(1, &json!({"team": ["ann", "bob", "cy"]}));
+    let mut ann = chat.connect("ann");
+    assert!(members(&mut ann, "team", true)["online"].is_object());
+    // A single node commits these changes at once, and they are too large for a delivery.
+    let added: Vec<_> = (0..990).map(|number| format!("{number:0250}")).collect();
+    chat.update("team", &json!({"add": added, "remove": ["bob"]}));
+    let error = ann.find(TIMEOUT, |event| event["type"] == "error");
+    assert_eq!(error.expect("events are missed")["code"], "unknown");
+    assert_eq!(revoked(&mut ann, 1), ["bob"]);
+    let _online = ["bob", "cy"].map(|user| chat.connect(user));
+    expect_online(&mut ann, "cy");
 }
