@@ -21,10 +21,11 @@
 //!
 //! A failed request does not reveal whether the receiver is down or one event is at fault. So the
 //! queue backs off, and bisects: it resends the events in two halves, until a failing event is
-//! alone and blocks only its own lane. The queue gives up on that event if the receiver keeps
-//! rejecting it while accepting others. A node's queues share one [`Health`], so a success in any
-//! of them counts. During an outage nothing is accepted, and only the limits in [`QueueConfig`]
-//! drop events.
+//! alone and blocks only its own lane. If that event keeps failing while the receiver accepts
+//! others, the queue gives up on it: within seconds if it is [rejected](Response::Rejected), after
+//! a day otherwise, and never if it is [essential](Queueable::is_essential). A node's queues share
+//! one [`Health`], so a success in any of them counts. During an outage nothing is accepted, and
+//! only the limits in [`QueueConfig`] drop events.
 //!
 //! One user could spoil every batch with a flood of bad events. While requests fail, the sender
 //! with the largest backlog therefore goes last, in batches of its own.
@@ -46,12 +47,15 @@ const RETRY_MIN: Duration = Duration::from_millis(50);
 const RETRY_FIRST: Duration = Duration::from_millis(500);
 /// Upper bound for both the backoff and the receiver's `Retry-After`.
 const RETRY_MAX: Duration = Duration::from_secs(30);
-/// An event is dropped after this many rejections of it alone, while the receiver is accepting
-/// others. With 8, a receiver that randomly fails half of all requests loses about one event in 500.
+/// An event is dropped after this many [rejections](Response::Rejected) of it alone, while the
+/// receiver is accepting others.
 const REJECTIONS_MAX: u32 = 8;
-/// The delay between those attempts. In total, they outlast a brief rollout to some of the
-/// receiver's instances.
+/// The delay between those attempts. Each later attempt waits one more such delay, so that an event
+/// that keeps timing out leaves time for the others.
 const REJECTION_PAUSE: Duration = Duration::from_secs(1);
+/// Like [`REJECTIONS_MAX`], but also counts [failures](Response::Failed). The pauses add up to a
+/// day. Unlike a deadline, a count does not run out during an outage.
+const FAULTS_MAX: u32 = 425;
 /// A [blocked](Response::Blocked) event waits one more such delay each time, up to this many, so
 /// that many of them leave time for the others.
 const BLOCKED_PAUSES_MAX: u32 = 10;
@@ -77,6 +81,11 @@ pub trait Queueable {
     /// Returns `true` to limit events like this one to one per lane every [`THROTTLE_TIME`]. This
     /// suits events whose cause senders tend to retry.
     fn is_throttled(&self) -> bool {
+        false
+    }
+
+    /// Returns `true` if the event must be retried however often it fails.
+    fn is_essential(&self) -> bool {
         false
     }
 }
@@ -185,6 +194,8 @@ struct Failures {
     alone: u32,
     /// See [`REJECTIONS_MAX`].
     rejections: u32,
+    /// See [`FAULTS_MAX`].
+    faults: u32,
 }
 
 /// The result of [`EventQueue::push`].
@@ -213,9 +224,11 @@ pub enum Next<E> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Response {
     Accepted,
-    /// The receiver rejected the request, failed to process it, or did not respond. One of the
-    /// events may be the cause.
+    /// The receiver objects to the content of the request, so a retry is unlikely to help.
     Rejected,
+    /// The receiver failed to process the request, or did not respond. One of the events may be the
+    /// cause.
+    Failed,
     /// The receiver asked for a retry after at least this delay. This never drops an event.
     Retry(Duration),
     /// One of the events has to wait for something, which took the receiver a while to find out.
@@ -236,9 +249,16 @@ impl Response {
             // 502 is deliberately missing, because a proxy returns it when an event crashes the
             // worker behind it.
             (408 | 429 | 503, _) | (500.., Some(_)) => Self::Retry(wait.unwrap_or_default()),
-            // Redirects are not followed.
-            _ => Self::Rejected,
+            (400 | 422, _) => Self::Rejected,
+            // Redirects are not followed. Like 401, 404 and 413, they come from a receiver whose
+            // configuration can be fixed.
+            _ => Self::Failed,
         }
+    }
+
+    /// Returns whether the response counts against an event that was sent alone.
+    fn is_fault(self) -> bool {
+        matches!(self, Self::Rejected | Self::Failed)
     }
 }
 
@@ -522,27 +542,33 @@ impl<E: Queueable> EventQueue<E> {
             health.is_in_doubt = true;
             return false;
         }
-        let mut rejections = 0;
+        let mut is_hopeless = false;
         for index in indexes {
-            let slot = &mut self.events[*index].failures;
-            let before = slot.as_deref().copied();
+            let queued = &mut self.events[*index];
+            let before = queued.failures.as_deref().copied();
             let is_at_fault =
                 indexes.len() == 1 && before.is_some_and(|it| health.accepts_others(&it));
-            rejections = before.map_or(0, |it| it.rejections)
+            let rejections = before.map_or(0, |it| it.rejections)
                 + u32::from(is_at_fault && response == Response::Rejected);
+            let faults =
+                before.map_or(0, |it| it.faults) + u32::from(is_at_fault && response.is_fault());
+            is_hopeless = (rejections >= REJECTIONS_MAX || faults >= FAULTS_MAX)
+                && !queued.event.is_essential();
             health.is_in_doubt |= before.is_none();
             let alone = before.map_or(0, |it| it.alone) + u32::from(indexes.len() == 1);
             let pauses = match response {
                 Response::Blocked => alone.min(BLOCKED_PAUSES_MAX),
-                _ => is_at_fault.into(),
+                _ if is_at_fault => faults.saturating_sub(REJECTIONS_MAX).clamp(1, FAULTS_MAX),
+                _ => 0,
             };
-            *slot = Some(Box::new(Failures {
+            queued.failures = Some(Box::new(Failures {
                 first_at: before.map_or(now, |it| it.first_at),
                 last_at: now,
                 retry_at: now + REJECTION_PAUSE * pauses,
                 batch_max: indexes.len().div_ceil(2),
                 alone,
                 rejections,
+                faults,
             }));
             if is_at_fault {
                 self.backoff.reset();
@@ -550,13 +576,12 @@ impl<E: Queueable> EventQueue<E> {
         }
         // One success is evidence against one event. Otherwise, a receiver that accepts a single
         // request in the middle of an outage would lose its whole backlog.
-        let is_hopeless = rejections >= REJECTIONS_MAX;
         health.is_in_doubt |= is_hopeless;
         is_hopeless
     }
 
-    /// Pauses the queue after a failure, unless the receiver has merely rejected these events and
-    /// has accepted others since this queue's previous failure.
+    /// Pauses the queue after a failure, unless these events may be at fault and the receiver has
+    /// accepted others since this queue's previous failure.
     fn back_off(&mut self, now: Instant, response: Response, health: &Health, random: u32) {
         if let Response::Retry(wait) = response {
             self.not_before = Some(now + wait);
@@ -565,7 +590,7 @@ impl<E: Queueable> EventQueue<E> {
         if is_up {
             self.backoff.reset();
         }
-        if !is_up || response != Response::Rejected {
+        if !is_up || !response.is_fault() {
             self.paused_until = Some(now + self.backoff.next(random));
         }
     }

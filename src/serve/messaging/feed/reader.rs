@@ -12,9 +12,8 @@
 //!
 //! If the batch fails, its references stay queued, and step 2 is repeated after a backoff. Because
 //! every attempt reads the events afresh, we never send text that has since been deleted, or events
-//! from a partition that has changed owners. If one event keeps failing while the consumer accepts
-//! others, the queue drops it, and we record a gap in the feed in its place. The `queue` module
-//! explains how it finds such an event.
+//! from a partition that has changed owners. If the queue gives up on an event that keeps failing,
+//! we record a gap in the feed in its place. The `queue` module explains when it does so.
 //!
 //! # Terms
 //!
@@ -52,10 +51,11 @@ struct EventRef {
     parts: usize,
     sender: UserId,
     size: usize,
+    is_essential: bool,
 }
 
 impl EventRef {
-    fn new(at: Position, event: &Arc<FeedEvent>, part: usize) -> Self {
+    fn new(consumer: Consumer, at: Position, event: &Arc<FeedEvent>, part: usize) -> Self {
         let sender = match (event.record(), &event.kind) {
             (Some(record), _) => record.message.sender(),
             (_, EventKind::Member { user, .. } | EventKind::Read { user, .. }) => user.clone(),
@@ -69,6 +69,9 @@ impl EventRef {
             parts: event.parts(),
             sender,
             size: event.part(part).size(),
+            // A consumer that rejects a gap has seen it, and would otherwise block its stream.
+            is_essential: !event.is_expendable(consumer)
+                && !matches!(event.kind, EventKind::Gap(_)),
         }
     }
 }
@@ -86,6 +89,10 @@ impl Queueable for EventRef {
 
     fn size(&self) -> usize {
         self.size
+    }
+
+    fn is_essential(&self) -> bool {
+        self.is_essential
     }
 }
 
@@ -293,7 +300,8 @@ impl Reader {
                         break;
                     }
                     if !known.contains(&(at, part)) {
-                        self.queue.push(now, EventRef::new(at, event, part));
+                        let queued = EventRef::new(self.consumer, at, event, part);
+                        self.queue.push(now, queued);
                     }
                 }
             });

@@ -161,7 +161,7 @@ impl Webhooks {
             }
             // The receiver may have seen the request, so one of its events could be the cause.
             Err(error @ (RequestError::Request { .. } | RequestError::Timeout { .. })) => {
-                settle(Response::Rejected, &error.to_string());
+                settle(Response::Failed, &error.to_string());
             }
         }
     }

@@ -27,7 +27,8 @@ type Behavior = (Response, Duration);
 const ACCEPTED: Behavior = (Response::Accepted, STEP);
 const REJECTED: Behavior = (Response::Rejected, STEP);
 const BUSY: Behavior = (Response::Retry(Duration::ZERO), STEP);
-const TIMEOUT: Behavior = (Response::Rejected, Duration::from_secs(5));
+const FAILED: Behavior = (Response::Failed, STEP);
+const TIMEOUT: Behavior = (Response::Failed, Duration::from_secs(5));
 
 struct Request {
     ends_at: Instant,
@@ -155,6 +156,7 @@ fn outage_loses_no_events_and_causes_few_requests() {
     for (failure, seconds) in [
         (REJECTED, 2),
         (REJECTED, 40),
+        (FAILED, 40),
         (BUSY, 40),
         (TIMEOUT, 40),
         (down, 40),
@@ -184,8 +186,12 @@ fn outage_loses_no_events_and_causes_few_requests() {
 }
 
 #[test]
-fn drops_only_the_poison_event() {
-    for (failure, seconds) in [(REJECTED, 2), (TIMEOUT, 35)] {
+fn a_poison_event_blocks_only_its_lane_and_is_dropped_only_if_rejected() {
+    for (failure, seconds, outcome) in [
+        (REJECTED, 2, (500, 1)),
+        (FAILED, 2, (499, 0)),
+        (TIMEOUT, 35, (499, 0)),
+    ] {
         for mut node in Node::each() {
             for number in 0..500 {
                 let body = if number == 200 { BAD } else { GOOD };
@@ -201,7 +207,7 @@ fn drops_only_the_poison_event() {
             node.run(25 + 2 * seconds, ACCEPTED, failure);
             assert_eq!(
                 (node.accepted_in_order(), node.dropped),
-                (500, 1),
+                outcome,
                 "{failure:?}"
             );
         }
@@ -210,7 +216,7 @@ fn drops_only_the_poison_event() {
 
 #[test]
 fn poison_flood_does_not_block_other_senders() {
-    for (failure, seconds) in [(REJECTED, 3), (BUSY, 3), (TIMEOUT, 20)] {
+    for (failure, seconds) in [(REJECTED, 3), (FAILED, 3), (BUSY, 3), (TIMEOUT, 20)] {
         for mut node in Node::each() {
             for second in 0..10 {
                 for number in 0..20 {
@@ -276,7 +282,7 @@ fn one_success_during_an_outage_costs_at_most_one_event() {
 
 #[test]
 fn brief_failure_or_busy_receiver_drops_nothing() {
-    for (failure, seconds) in [(REJECTED, 5), (BUSY, 60)] {
+    for (failure, seconds) in [(REJECTED, 5), (FAILED, 300), (TIMEOUT, 300), (BUSY, 60)] {
         for mut node in Node::each() {
             node.push("shop", "bob", BAD);
             for _ in 0..seconds {

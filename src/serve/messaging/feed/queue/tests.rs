@@ -9,6 +9,8 @@ const CONFIG: QueueConfig = QueueConfig {
 };
 /// The body that marks a test event as throttled.
 const FULL: &str = "full";
+/// The body that marks a test event as essential.
+const REMOVAL: &str = "removal";
 
 #[derive(Debug, PartialEq, Eq)]
 pub struct Event {
@@ -35,6 +37,10 @@ impl Queueable for Event {
 
     fn is_throttled(&self) -> bool {
         self.body == FULL
+    }
+
+    fn is_essential(&self) -> bool {
+        self.body == REMOVAL
     }
 }
 
@@ -143,22 +149,66 @@ fn a_rejected_batch_is_bisected() {
     assert_eq!(batches, ["01234567", "0123", "4567", "45", "4", "5"]);
 }
 
+/// Fails every attempt of an event while the receiver accepts others, for up to a week. Returns the
+/// time after which the queue drops it.
+fn time_until_dropped(body: &str, response: Response) -> Option<Duration> {
+    let start = Instant::now();
+    let mut queue = EventQueue::new(QueueConfig::DEFAULT);
+    queue.push(start, event(0, "bob", "bob", body));
+    let mut now = start;
+    while now - start < Duration::from_hours(7 * 24) {
+        if let Next::Wait(until) = queue.next(now) {
+            now = until;
+            continue;
+        }
+        let mut health = Health {
+            accepted_at: Some(now),
+            is_in_doubt: false,
+        };
+        if queue.settle(now, response, &mut health, 0).dropped > 0 {
+            return Some(now - start);
+        }
+    }
+    None
+}
+
+#[test]
+fn a_rejected_event_is_dropped_after_seconds_and_a_failing_one_after_a_day() {
+    let seconds = |response| time_until_dropped("", response).unwrap().as_secs();
+    assert_eq!(seconds(Response::Rejected), 7);
+    assert_eq!(seconds(Response::Failed) / 3600, 24);
+}
+
+#[test]
+fn an_essential_event_is_never_dropped() {
+    for response in [Response::Rejected, Response::Failed] {
+        assert_eq!(time_until_dropped(REMOVAL, response), None, "{response:?}");
+    }
+}
+
 #[test]
 fn honors_retry_after_within_bounds() {
     assert_eq!(Response::from_status(204, None), Response::Accepted);
-    for status in [301, 307, 400, 401, 404, 410, 413] {
+    for status in [400, 422] {
         assert_eq!(
             Response::from_status(status, Some("1")),
             Response::Rejected,
             "{status}"
         );
     }
-    assert_eq!(Response::from_status(502, None), Response::Rejected);
+    for status in [301, 307, 401, 404, 410, 413] {
+        assert_eq!(
+            Response::from_status(status, Some("1")),
+            Response::Failed,
+            "{status}"
+        );
+    }
+    assert_eq!(Response::from_status(502, None), Response::Failed);
     for status in [408, 429, 503] {
         assert_eq!(Response::from_status(status, None), RETRY, "{status}");
     }
     // A 500 counts as a request to retry only if it includes `Retry-After`.
-    assert_eq!(Response::from_status(500, None), Response::Rejected);
+    assert_eq!(Response::from_status(500, None), Response::Failed);
     assert_eq!(Response::from_status(500, Some("0")), RETRY);
     let seconds = |text| Response::from_status(503, Some(text));
     assert_eq!(seconds("7"), Response::Retry(Duration::from_secs(7)));
@@ -323,7 +373,7 @@ fn shutdown_skips_backoff_and_counts_dropped_events() {
 proptest! {
     #[test]
     fn lanes_stay_ordered_and_events_count_once_for_any_responses(
-        steps in prop::collection::vec((0_u8..5, any::<u32>(), 0_u64..40), 1..300),
+        steps in prop::collection::vec((0_u8..6, any::<u32>(), 0_u64..40), 1..300),
     ) {
         let config = QueueConfig { bytes_max: 20 * bob_event(0).size(), ..CONFIG };
         let mut queue = EventQueue::new(config);
@@ -333,8 +383,8 @@ proptest! {
         let mut removed = 0;
         for (step, random, seconds) in steps {
             now += Duration::from_secs(seconds);
-            // Step 0 pushes up to four events between random users. Steps 1-4 send a batch and
-            // settle it with one of the four responses.
+            // Step 0 pushes up to four events between random users. Steps 1-5 send a batch and
+            // settle it with one of the five responses.
             if step == 0 {
                 for bits in (0..random % 5).map(|turn| random >> (4 * turn + 4)) {
                     let [from, to] = [bits & 3, bits >> 2 & 3].map(|user| user.to_string());
@@ -352,7 +402,7 @@ proptest! {
                     prop_assert!(!overtakes);
                     waiting.extend((!queued.is_in_flight).then_some(&queued.event.user));
                 }
-                let verdicts = [Response::Accepted, Response::Rejected, RETRY, Response::Unreachable];
+                let verdicts = [Response::Accepted, Response::Rejected, Response::Failed, RETRY, Response::Unreachable];
                 let settled = queue.settle(now, verdicts[usize::from(step) - 1], &mut health, random);
                 removed += settled.sent + settled.dropped;
             }

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use ringpost_testkit::{Node, Signal, TIMEOUT, scaled, wait_until};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::receiver::{ENDLESS_BODY, NO_RESPONSE, Receiver};
 use super::{
@@ -222,6 +222,57 @@ fn event_rejected_with_400_becomes_a_gap_and_the_rest_are_sent() {
     assert_eq!(message_ids(&others), ["m1", "m2", "m3"]);
     assert_eq!(message_ids(&gaps), ["bad"]);
     assert_eq!(cluster.nodes[1].metric("ringpost_feed_dropped_total"), 1);
+}
+
+/// Sends a message to a room, followed by `change`. The receiver responds to events of type `kind`
+/// with `status` twelve times, while it accepts those of other streams. Returns the types of the
+/// room's first two events.
+fn types_after_failures(kind: &'static str, status: u16, change: impl FnOnce(&Node)) -> Vec<Value> {
+    const FAILURES: usize = 12;
+    let failures = Arc::new(AtomicUsize::new(0));
+    let counter = Arc::clone(&failures);
+    let flags = ["--webhook-events=message,changed,removed"];
+    let (cluster, receiver) = cluster_and_receiver(1, &flags, move |request| {
+        let events = request.events();
+        let is_bad = |event: &Value| event["stream"] == "room:r" && event["type"] == kind;
+        if counter.load(Ordering::SeqCst) >= FAILURES || !events.iter().any(is_bad) {
+            return 200;
+        }
+        counter.fetch_add(usize::from(events.len() == 1), Ordering::SeqCst);
+        status
+    });
+    let node = &cluster.nodes[0];
+    node.post_numbered(&json!({"room": "r"}), 0..1);
+    change(node);
+    let mut sent = 0;
+    wait_until(6 * TIMEOUT, "the event is retried", || {
+        node.post_numbered(&json!({"room": "other"}), sent..sent + 1);
+        sent += 1;
+        assert_eq!(node.metric("ringpost_feed_dropped_total"), 0);
+        failures.load(Ordering::SeqCst) >= FAILURES
+    });
+    let events = receiver.wait_for("room:r", 2);
+    events.iter().map(|event| event["type"].clone()).collect()
+}
+
+#[test]
+fn an_event_that_fails_with_500_while_others_succeed_is_kept() {
+    let send = |node: &Node| node.post_numbered(&json!({"room": "r"}), 1..2);
+    assert_eq!(
+        types_after_failures("message", 500, send),
+        ["message", "message"]
+    );
+}
+
+#[test]
+fn a_delete_that_is_rejected_with_400_is_kept() {
+    let delete =
+        json!({"type": "delete", "from": "ann", "to": {"room": "r"}, "id": "d", "target": "0"});
+    let send = |node: &Node| _ = node.call_admin("POST", "/v1/send", &delete.to_string());
+    assert_eq!(
+        types_after_failures("changed", 400, send),
+        ["message", "changed"]
+    );
 }
 
 #[test]
