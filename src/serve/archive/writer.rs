@@ -32,7 +32,7 @@ const QUEUE: QueueConfig = QueueConfig {
 /// A transaction costs as much as dozens of rows, so a writer that has caught up lets events
 /// accumulate for this long.
 const LINGER: Duration = Duration::from_millis(250);
-/// Delay before an event that must not be dropped is retried, after the database has rejected it.
+/// Delay before an event that the database has rejected is retried.
 const REJECTED_BACKOFF: Duration = Duration::from_millis(100);
 /// Interval at which a node compares the database's sequences with its own.
 const SURVEY_INTERVAL: Duration = Duration::from_secs(1);
@@ -167,7 +167,7 @@ impl Writer<'_> {
         let sequences = match committed {
             Ok(sequences) => sequences,
             Err(error) => {
-                let response = response_to(&error, &events);
+                let response = response_to(&error);
                 if response == Response::Unreachable {
                     self.next_survey = Instant::now();
                 }
@@ -536,15 +536,13 @@ impl Found {
     }
 }
 
-/// Returns what a failed batch means for its events.
-fn response_to(error: &ArchiveError, events: &[Logged]) -> Response {
-    let is_expendable = |logged: &Logged| logged.event.is_expendable(Consumer::Archive);
+/// Returns what a failed batch means for its events, none of which is ever dropped.
+fn response_to(error: &ArchiveError) -> Response {
     match error {
         ArchiveError::Unavailable { .. }
         | ArchiveError::Mismatch
         | ArchiveError::Missing(_)
         | ArchiveError::Importing(_) => Response::Unreachable,
-        ArchiveError::Rejected(_) if events.iter().all(is_expendable) => Response::Rejected,
         // The queue isolates the failing event, so that only its stream waits.
         ArchiveError::Locked => Response::Blocked,
         ArchiveError::Rejected(_) | ArchiveError::Blocked(_) => Response::Retry(REJECTED_BACKOFF),

@@ -233,9 +233,7 @@ impl World {
             }
             let id = message.id.clone();
             if !archived.contains(id.as_str()) {
-                if !message.removable
-                    && !self.is_event_lost(Consumer::Archive, stream, created_at)
-                    && !self.is_in_gap(Consumer::Archive as usize, stream, created_at)
+                if !message.removable && !self.is_event_lost(Consumer::Archive, stream, created_at)
                 {
                     return Err(format!("{id} is missing"));
                 }

@@ -12,14 +12,13 @@ use std::sync::Arc;
 use rand::RngExt as _;
 use ringpost_archive::batch::Batch;
 use ringpost_archive::{Archive, ArchiveError, sqlite};
-use ringpost_chat::{Consumer, Version};
 use ringpost_cluster::ring::PartitionId;
 use ringpost_engine::router::{ArchiveRequest, Router};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 
 use super::ledger::Target;
-use super::scenario::{MEMORY_AMPLE, MS, SECOND};
+use super::scenario::{MS, SECOND};
 use super::store::{Call, Effect, Query, QueryResult, Store};
 use super::tasks::Tasks;
 use super::world::{Event, Pid, World};
@@ -284,14 +283,8 @@ impl World {
                 // A passive room has no low watermark in memory.
                 self.save_low_watermarks();
             }
-            for gap in &batch.gaps {
-                let until = Version::at_ms(gap.last_ts + 1);
-                self.backends[Consumer::Archive as usize]
-                    .gaps
-                    .push((gap.stream.clone(), until));
-                if self.scenario.memory >= MEMORY_AMPLE {
-                    self.ledger.fail(format!("unnecessary gap: {gap:?}"));
-                }
+            if let Some(gap) = batch.gaps.first() {
+                self.ledger.fail(format!("the archive has a gap: {gap:?}"));
             }
         }
         let description = std::mem::take(&mut query.description);

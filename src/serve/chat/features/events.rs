@@ -246,8 +246,8 @@ pub(super) fn report_unfinished_trigger(
     dropped.filter_map(report).collect()
 }
 
-/// The trigger that reports a room's stored messages again when it becomes a conversation. Their
-/// first events were not part of the backlog, and may be dropped.
+/// The trigger that reports a room's stored messages again when it becomes a conversation. A
+/// conversation is reloaded from the archive, where version 0.6.0 may have left a gap for them.
 pub(super) fn report_adopted_trigger(
     tx: &Transaction<'_>,
     operation: &Operation,

@@ -124,8 +124,8 @@ pub fn trim(tx: &mut Transaction<'_>, trim: &FeedTrim) {
     }
 }
 
-/// Drops old events that this node never sends. Removal and gap events are kept for as long as
-/// tombstones are.
+/// Drops old events that this node never sends. Those that are not expendable are kept for as long
+/// as tombstones are.
 pub(crate) fn expire(tx: &mut Transaction<'_>) {
     let ctx = tx.ctx;
     let replica = tx.replica();

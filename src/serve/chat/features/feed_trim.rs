@@ -1,5 +1,5 @@
-//! Drops events when the feed exceeds its quota, and replaces them with a gap event that notifies
-//! the consumer of the loss.
+//! Drops the webhook's events when they exceed the feed's quota, and replaces them with a gap event
+//! that reports the loss.
 //!
 //! The node totals the events in all its replicas by account, repeatedly picks the oldest event of
 //! the largest account, and sends a [`FeedTrim`] to each owner. The owner adds a gap event, or
@@ -56,7 +56,6 @@ struct Candidate {
     at: Version,
     partition: PartitionId,
     offset: Offset,
-    consumer: Consumer,
     bytes: usize,
 }
 
@@ -71,18 +70,16 @@ pub struct FeedSurvey {
 impl FeedSurvey {
     /// Adds the expendable events of a replica.
     pub fn read(&mut self, partition: PartitionId, replica: &Replica) {
-        for consumer in Consumer::ALL {
-            let events = replica.feed().lanes(consumer).flat_map(|(_, lane)| lane);
-            for (&offset, event) in events.filter(|(_, event)| event.is_expendable(consumer)) {
-                let own = self.accounts.entry(event.account()).or_default();
-                own.push(Reverse(Candidate {
-                    at: event.at,
-                    partition,
-                    offset,
-                    consumer,
-                    bytes: event.size(),
-                }));
-            }
+        let lanes = replica.feed().lanes(Consumer::Webhook);
+        let events = lanes.flat_map(|(_, lane)| lane);
+        for (&offset, event) in events.filter(|(_, event)| event.is_expendable(Consumer::Webhook)) {
+            let own = self.accounts.entry(event.account()).or_default();
+            own.push(Reverse(Candidate {
+                at: event.at,
+                partition,
+                offset,
+                bytes: event.size(),
+            }));
         }
         if !replica.feed().is_empty() {
             self.ends
@@ -118,14 +115,16 @@ impl FeedSurvey {
         {
             bytes -= oldest.bytes;
             accounts.push((size - oldest.bytes, events));
-            let key = (oldest.partition, oldest.consumer);
-            chosen.entry(key).or_default().push(oldest.offset);
+            chosen
+                .entry(oldest.partition)
+                .or_default()
+                .push(oldest.offset);
         }
-        let trim = |((partition, consumer), mut offsets): (_, Vec<Offset>)| {
+        let trim = |(partition, mut offsets): (_, Vec<Offset>)| {
             offsets.sort_unstable();
             FeedTrim {
                 partition,
-                consumer,
+                consumer: Consumer::Webhook,
                 through: Position {
                     offset: offsets[offsets.len() - 1],
                     ..self.ends[&partition]

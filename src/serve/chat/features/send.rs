@@ -122,11 +122,7 @@ fn admit(
         .previous
         .is_none_or(|previous| replica.ids().get(&previous).is_some());
     // An append has no event of its own, and a delete is a removal.
-    if tx.ctx.has_archive()
-        && !message.is_append()
-        && !message.deletes()
-        && replica.rows().tally(stream).is_some()
-    {
+    if tx.ctx.has_archive() && !message.is_append() && !message.deletes() {
         tx.check_backlog(stream, Some(message.from()))?;
     }
     let user = || (!message.is_from_backend()).then(|| message.sender());

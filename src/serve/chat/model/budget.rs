@@ -127,7 +127,7 @@ pub struct FeedUsage {
     pub bytes: usize,
     /// The portion of `bytes` that may be dropped when the feed is full.
     pub expendable_bytes: usize,
-    /// The portion of `bytes` that is [backlog](crate::FeedEvent::is_backlog).
+    /// The portion of `bytes` that is [backlog](crate::Consumer::has_backlog).
     pub backlog_bytes: usize,
 }
 

@@ -28,6 +28,12 @@ pub enum Consumer {
 impl Consumer {
     /// All consumers, in declaration order.
     pub const ALL: [Self; 2] = [Self::Webhook, Self::Archive];
+
+    /// Returns whether the consumer's pending events are the *backlog*, which is bounded by
+    /// rejecting writes, and never by dropping events.
+    pub fn has_backlog(self) -> bool {
+        self == Self::Archive
+    }
 }
 
 /// Selects the events that an owner adds to the feed. The default selects none.
@@ -282,19 +288,7 @@ impl FeedEvent {
         }
     }
 
-    /// Returns whether the event is part of the *backlog*: the conversation data that has yet to
-    /// reach the archive. The backlog is bounded by rejecting writes, and never by dropping events.
-    pub fn is_backlog(&self, consumer: Consumer) -> bool {
-        consumer == Consumer::Archive
-            && match &self.kind {
-                EventKind::Rows(_) | EventKind::Saved(_) => true,
-                _ => self
-                    .record()
-                    .is_some_and(|record| record.is_in_conversation),
-            }
-    }
-
-    /// Returns the shares of the [backlog](Self::is_backlog) that the event counts toward.
+    /// Returns the shares of the [backlog](Consumer::has_backlog) that the event counts toward.
     pub(crate) fn backlog_shares(&self) -> impl Iterator<Item = BacklogShare> + use<> {
         let user = match &self.kind {
             EventKind::Rows(rows) => match &**rows {
@@ -323,11 +317,11 @@ impl FeedEvent {
         }
     }
 
-    /// Returns whether a consumer's event may be dropped under memory pressure. Deletes, removals,
-    /// gaps and the [backlog](Self::is_backlog) are never dropped.
+    /// Returns whether a consumer's event may be replaced with a gap. Deletes, removals, gaps and
+    /// the [backlog](Consumer::has_backlog) may not.
     pub fn is_expendable(&self, consumer: Consumer) -> bool {
         match &self.kind {
-            _ if self.is_backlog(consumer) => false,
+            _ if consumer.has_backlog() => false,
             EventKind::Message(_)
             | EventKind::Reacted(_)
             | EventKind::Unread { .. }

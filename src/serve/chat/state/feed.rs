@@ -54,7 +54,7 @@ fn replace(
 ) {
     let usage = |event: &FeedEvent| FeedUsage {
         bytes: event.size(),
-        backlog_bytes: if event.is_backlog(consumer) {
+        backlog_bytes: if consumer.has_backlog() {
             event.size()
         } else {
             0

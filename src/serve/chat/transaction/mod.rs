@@ -351,7 +351,7 @@ impl<'a> Transaction<'a> {
     }
 
     /// Checks that the archive's backlog has space for a write by `user`, if any. Call this
-    /// before every write to a conversation, except for a removal.
+    /// before every write that the archive receives, except for a removal.
     ///
     /// # Errors
     ///

@@ -2,8 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use ringpost_chat::Consumer;
-
 use super::text::Text;
 use super::viewer::message_number;
 use crate::ledger::{Target, room_name, user_id};
@@ -30,14 +28,6 @@ impl World {
     fn check_archived_messages(&mut self, room: usize) -> Result<(), String> {
         let stream = Target::Room(room);
         let loss = self.last_loss(stream);
-        // The events of a room that is not a conversation yet may be dropped.
-        let may_be_in_gap = |world: &mut Self, number: usize| {
-            let room = &world.chat.rooms[room];
-            let sent_at = room.messages[number].sent.started_at;
-            !room.is_conversation(sent_at, loss).0
-                && world.is_in_gap(Consumer::Archive as usize, stream, sent_at)
-        };
-
         let mut archived = BTreeSet::new();
         for record in self.archived_messages(stream) {
             let number = message_number(record.message.id());
@@ -54,9 +44,7 @@ impl World {
                 continue;
             }
             self.chat.checks.archived += 1;
-            if let Err(violation) = self.check_message(room, number, self.now, &text)
-                && !may_be_in_gap(self, number)
-            {
+            if let Err(violation) = self.check_message(room, number, self.now, &text) {
                 let known = &self.chat.rooms[room].messages[number];
                 return Err(format!(
                     "message {number} is {text:?}: {violation}: {known:?}"
@@ -68,7 +56,6 @@ impl World {
             let conversation = &self.chat.rooms[room];
             if !archived.contains(&number)
                 && conversation.keeps(&conversation.messages[number], self.now, loss)
-                && !may_be_in_gap(self, number)
             {
                 return Err(format!("message {number} is missing"));
             }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use ringpost_chat::features::room_data::RoomData;
 use ringpost_chat::table;
-use ringpost_chat::{Consumer, Key, Replica, UnreadCount, Value as Stored};
+use ringpost_chat::{Key, Replica, UnreadCount, Value as Stored};
 use serde_json::{Value, json};
 
 use super::fields::{Assignment, Field, KEYS, Patch, REACTIONS, possible};
@@ -14,7 +14,6 @@ use super::text::Text;
 use crate::exemptions::Exemption;
 use crate::ledger::{Target, number_in, user_id};
 use crate::observer::text_of;
-use crate::scenario::MEMORY_AMPLE;
 use crate::world::World;
 
 /// The observed values of some fields.
@@ -180,20 +179,7 @@ impl World {
                 return Err(format!("u{user} has too many reactions"));
             }
         }
-        let checked = self.check_fields(room, requested_at, &shown);
-        if checked.is_err() && self.is_amended_in_gap(room, message) {
-            return Ok(());
-        }
-        checked
-    }
-
-    /// Returns whether a message was loaded from the archive, and the archive has had a gap since
-    /// the message was sent.
-    pub(super) fn is_amended_in_gap(&mut self, room: usize, message: usize) -> bool {
-        let started_at = self.chat.rooms[room].messages[message].sent.started_at;
-        self.scenario.memory < MEMORY_AMPLE
-            && self.chat.rooms[room].amended.contains(&message)
-            && self.is_in_gap(Consumer::Archive as usize, Target::Room(room), started_at)
+        self.check_fields(room, requested_at, &shown)
     }
 
     fn check_member_data(

@@ -294,7 +294,6 @@ impl World {
                 && !self.exempt(Exemption::MissedLost, saw_gap && is_lost)
                 && !self.exempt(Exemption::StateLost, is_dropped && is_archive_lost)
                 && !self.exempt(Exemption::MissedDropped, saw_gap && is_dropped)
-                && !self.is_amended_in_gap(room, number)
             {
                 if self.exempt(Exemption::ReactionsFollow, may_have_changed) {
                     self.view(client, room).miscounted.insert(number);
@@ -536,10 +535,7 @@ impl World {
                 Ok(()) => true,
                 Err(TextError::Impossible | TextError::Stale) => false,
                 Err(TextError::Incomplete) => {
-                    // An edit inherits the archived message's mentions, which are outdated if an
-                    // earlier edit was dropped from the feed.
                     self.exempt(Exemption::StateLost, loss.is_since(started_at))
-                        || text.state == "edited" && self.is_amended_in_gap(room, number)
                 }
             }
     }

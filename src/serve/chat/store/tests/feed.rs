@@ -478,6 +478,19 @@ fn trimming_leaves_one_leading_gap_and_preserves_removals() {
 }
 
 #[test]
+fn trimming_spares_the_archives_events() {
+    for stream in [room(), StreamKey::Inbox(user("bob"))] {
+        let mut node = Node::new(&MESSAGE_EVENTS);
+        node.send(&stream, "a");
+        node.trim();
+        assert_eq!(node.take_webhooks(&stream), ["gap 1"]);
+        let events = node.take(Archive, &stream, 9);
+        let names: Vec<_> = events.iter().map(|event| event.name()).collect();
+        assert_eq!(names, [Some(WebhookEvent::Message)], "{stream:?}");
+    }
+}
+
+#[test]
 fn many_streams_share_a_gap_that_counts_all_their_events() {
     let mut node = Node::new(&MESSAGE_EVENTS);
     let all = (0..).map(|number| StreamKey::Inbox(user(&format!("u{number}"))));

@@ -90,6 +90,7 @@ impl Node {
 
     fn enable_archive(&mut self) {
         self.world.config.feed.filter = FeedFilter::new(&[], true);
+        self.world.config.feed.bytes_max = 1 << 30;
         self.store.sync_all(&self.world.context());
     }
 

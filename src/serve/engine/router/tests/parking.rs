@@ -29,6 +29,7 @@ impl Node {
         let mut config = RouterConfig::new(&Config::new(view.me.clone()), Arc::default());
         config.streams = partition_config();
         config.streams.feed.filter = FeedFilter::new(&[], true);
+        config.streams.feed.bytes_max = 1 << 20;
         let router = Router::new(view, config, 1, Arc::new(ManualClock::new()));
         let (router, requests) = router.with_archive();
         bootstrap(&router);

@@ -42,6 +42,28 @@ fn the_heaviest_sender_stops_first_and_removals_never_do() {
 }
 
 #[test]
+fn a_full_backlog_rejects_messages_for_inboxes_and_plain_rooms_and_drops_none() {
+    let plain = StreamKey::Room(RoomName::new("plain").unwrap());
+    for stream in [StreamKey::Inbox(user("bob")), plain] {
+        let mut owner = with_small_backlog();
+        owner.world.config.inboxes = owner.world.config.rooms;
+        flood(&mut owner, &stream, "ann");
+        let usage = owner.world.budget.feed_usage();
+        assert!(
+            usage.backlog_bytes > BACKLOG_BYTES_MAX / 2,
+            "{stream:?}: {usage:?}"
+        );
+        assert_eq!(usage.expendable_bytes, 0, "{stream:?}");
+
+        let lane = owner.replica().feed().lane(Consumer::Archive, &stream);
+        let offsets = lane.unwrap().keys().copied().collect();
+        owner.write(|tx| feed::settle(tx, Consumer::Archive, &stream, offsets));
+        let (_, outcome) = owner.try_send(&stream, message("ann", "later"));
+        assert_eq!(outcome, Outcome::Done, "{stream:?}");
+    }
+}
+
+#[test]
 fn a_blocked_room_does_not_stop_the_others() {
     let mut owner = with_small_backlog();
     let blocked = RoomName::new("blocked").unwrap();
@@ -65,14 +87,13 @@ fn a_blocked_room_does_not_stop_the_others() {
 }
 
 #[test]
-fn messages_from_before_the_first_member_join_the_backlog() {
+fn messages_in_a_gap_are_archived_when_their_room_gets_a_member() {
     let mut owner = Owner::without_archive();
     owner.set_archive(true);
     owner.sync();
     let position = owner.send(message("ann", "1"));
-    assert_eq!(backlog_bytes(&owner), 0);
-    owner.update_members(&["ann"], &[]);
     owner.write(|tx| feed::drop_part(tx, Consumer::Archive, &room(), position.offset, 0, true));
+    owner.update_members(&["ann"], &[]);
 
     owner.passivate();
     owner.activate();

@@ -20,6 +20,13 @@ fn large(events: &[WebhookEvent], user_percent: u8) -> Node {
     node
 }
 
+/// Returns a node whose only consumer is the webhook, so that no backlog stops a flood.
+fn without_archive() -> Node {
+    let mut node = large(&MESSAGE_EVENTS, 100);
+    node.world.config.feed.filter = FeedFilter::new(&MESSAGE_EVENTS, false);
+    node
+}
+
 fn message(from: &str, id: impl ToString + Copy, bytes: usize) -> Message {
     Message::new(&user(from), &id.to_string(), &"1".repeat(bytes), 0, false)
 }
@@ -48,7 +55,7 @@ fn waiting(node: &Node) -> Vec<&FeedEvent> {
 /// Checks that the messages of modest senders outlast a flood, which `next` makes from numbers.
 #[track_caller]
 fn assert_survives_flood(count: usize, next: impl Fn(usize) -> (StreamKey, Message)) {
-    let mut node = large(&MESSAGE_EVENTS, 100);
+    let mut node = without_archive();
     let visitor = UserId::anonymous(1 << 30, 1);
     for (number, from) in ["ann", "bob", visitor.as_str()].into_iter().enumerate() {
         node.append(&room(), message(from, "kept", 5));
@@ -73,7 +80,7 @@ fn assert_survives_flood(count: usize, next: impl Fn(usize) -> (StreamKey, Messa
             _ => flood += 1,
         }
     }
-    assert_eq!((kept, flood), (2 * 9, 2 * count), "for both consumers");
+    assert_eq!((kept, flood), (9, count));
 }
 
 #[test]
@@ -120,7 +127,7 @@ fn read_events_are_charged_to_the_reader() {
 
 #[test]
 fn gaps_from_a_flood_across_streams_do_not_fill_a_small_node() {
-    let mut node = large(&MESSAGE_EVENTS, 100);
+    let mut node = without_archive();
     let ctx = node.world.context();
     let is_near = |inbox: &StreamKey| ctx.partition(inbox).0 < 40;
     for inbox in (0..)
@@ -139,13 +146,15 @@ fn gaps_from_a_flood_across_streams_do_not_fill_a_small_node() {
 #[test]
 fn delete_events_survive_trimming_and_count_toward_the_senders_quota() {
     let mut node = large(&MESSAGE_EVENTS, 1);
+    node.world.config.feed.bytes_max = 10 * FEED_QUOTA;
     let ann = message("ann", "m", 1).charge().0;
     for id in (0..100).map(|number| number.to_string()) {
         node.send(&room(), &id);
         node.change(Delete, &id, "null");
     }
     node.trim();
-    let is_delete = |event: &&FeedEvent| event.account() == FeedAccount::Client(ann);
+    let is_delete =
+        |event: &&FeedEvent| event.is_removal() && event.account() == FeedAccount::Client(ann);
     let deletes: Vec<_> = waiting(&node).into_iter().filter(is_delete).collect();
     assert_eq!(deletes.len(), 2 * 100);
     let bytes: usize = deletes.iter().map(|event| event.size()).sum();

@@ -352,24 +352,39 @@ fn id_reused_after_the_dedupe_window_adds_a_row_and_a_delete_covers_both() {
 }
 
 #[test]
-fn rejected_row_leaves_a_gap_but_a_full_disk_does_not() {
+fn a_rejected_row_waits_and_blocks_only_its_stream() {
     let Some((cluster, database)) = small_cluster(1, &[]) else {
         return;
     };
+    let node = &cluster.nodes[0];
     let mut sql = database.session();
     sql.run(
-        "ALTER TABLE ringpost_messages ADD CHECK (id <> '3');
+        "ALTER TABLE ringpost_messages ADD CONSTRAINT own CHECK (id <> '3');
          CREATE FUNCTION fail() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE disk_full; END';
          CREATE TRIGGER fail BEFORE INSERT ON ringpost_messages EXECUTE FUNCTION fail()",
     );
     post(&cluster, 0..6);
-    cluster.nodes[0].wait_for_log("disk_full");
+    node.post_numbered(&json!({"user": "bob"}), 0..6);
+    node.wait_for_log("disk_full");
     sql.run("DROP TRIGGER fail ON ringpost_messages");
-    sql.wait_for("SELECT stream, count FROM ringpost_gaps", &["room:r|1"]);
-    sql.wait_for(
-        "SELECT string_agg(id, '' ORDER BY id) FROM ringpost_messages",
-        &["01245"],
-    );
+    let ids = "SELECT stream, string_agg(id, '' ORDER BY id) FROM ringpost_messages
+               WHERE stream <> 'room:other' GROUP BY 1 ORDER BY 1";
+    sql.wait_for(ids, &["inbox:bob|012", "room:r|012"]);
+
+    // Each row is rejected more often than a webhook's event would be, while others are accepted.
+    let errors = || node.metric("ringpost_postgres_errors_total");
+    let before = errors();
+    let mut sent = 0;
+    wait_until(6 * TIMEOUT, "the rows are rejected repeatedly", || {
+        node.post_numbered(&json!({"room": "other"}), 10 + sent..11 + sent);
+        sent += 1;
+        errors() > before + 24
+    });
+    let others = "SELECT count(*) FROM ringpost_messages WHERE stream = 'room:other'";
+    sql.wait_for(others, &[&sent.to_string()]);
+    sql.run("ALTER TABLE ringpost_messages DROP CONSTRAINT own");
+    sql.wait_for(ids, &["inbox:bob|012345", "room:r|012345"]);
+    assert_eq!(sql.run("SELECT count(*) FROM ringpost_gaps"), ["0"]);
 }
 
 #[test]
