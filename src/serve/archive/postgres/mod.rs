@@ -4,11 +4,13 @@
 //! *Invariant:* no session state outlives a transaction, whether a setting, lock, listener or
 //! prepared statement. A connection pooler may hand the same session to the operator's application
 //! next. Instead, every statement runs in a transaction that applies the settings it needs and
-//! verifies that the tables belong to this cluster.
+//! verifies that the tables belong to this cluster. Only `index` needs statements that cannot run
+//! in a transaction, and it undoes its settings in the same round trip.
 
 mod connection;
 mod failures;
 mod hosts;
+mod index;
 mod login;
 mod outbox;
 mod pool;

@@ -9,20 +9,25 @@ use ringpost_engine::router::{ArchivePort, Router, TICK};
 use ringpost_net::credentials::Reloadable;
 use tokio::time::{Instant, sleep};
 use tokio_postgres::types::Type;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::connection::{BEGIN, Connection, DatabaseError, Session, literal, settings};
 use super::failures::FailureReporter;
+use super::index::{self, IndexMigration, MIGRATION_LOCK};
 use crate::postgres::PostgresLogin;
 
-/// Each migration runs once per schema, in this order. A released migration never changes, and a
-/// new one must stay compatible with nodes running the previous release.
-const MIGRATIONS: [&str; 2] = [
-    include_str!("migrations/1_outbox.sql"),
-    include_str!("migrations/2_archive.sql"),
+/// The migrations that run in a transaction, by version. Each runs once per schema, in this order.
+/// Version 3 is in [`index`].
+///
+/// A migration is never edited, and a new one must stay compatible with nodes running the previous
+/// release, which ignore versions that they do not know.
+const MIGRATIONS: [(i32, &str); 2] = [
+    (1, include_str!("migrations/1_outbox.sql")),
+    (2, include_str!("migrations/2_archive.sql")),
 ];
+/// The version without which a node cannot use the tables.
+const REQUIRED_VERSION: i32 = MIGRATIONS[MIGRATIONS.len() - 1].0;
 
-/// The advisory lock that ensures only one node migrates at a time.
-const MIGRATION_LOCK: i64 = i64::from_be_bytes(*b"ringpost");
 /// Timeout for each statement in a migration.
 const MIGRATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a migration may wait for a table lock. The application's own statements on that table
@@ -67,6 +72,8 @@ pub struct Database {
     schema: Mutex<Option<String>>,
     /// When a migration last timed out waiting for a lock.
     migration_blocked_at: Mutex<Option<Instant>>,
+    /// The task that this node last started to build the index.
+    index_task: Mutex<Option<AbortOnDropHandle<()>>>,
     failures: FailureReporter,
 }
 
@@ -85,6 +92,7 @@ impl Database {
             router,
             schema: Mutex::default(),
             migration_blocked_at: Mutex::default(),
+            index_task: Mutex::default(),
         }
     }
 
@@ -94,11 +102,19 @@ impl Database {
         &self,
         statement_timeout: Duration,
     ) -> Result<Connection, DatabaseError> {
-        let (session, set_search_path, _) = self.open(false).await?;
+        let (session, schema, _) = self.open(false).await?;
+        Ok(Connection::new(
+            session,
+            self.setup(&schema, statement_timeout),
+        ))
+    }
+
+    /// Returns the SQL that sets up a transaction, and fails if the tables in `schema` do not
+    /// belong to this cluster.
+    fn setup(&self, schema: &str, statement_timeout: Duration) -> String {
         let settings = settings(statement_timeout);
         let cluster = literal(self.cluster());
-        let setup = format!("{settings}; {set_search_path}; SELECT ringpost_check({cluster})");
-        Ok(Connection::new(session, setup))
+        format!("{settings}; SET LOCAL search_path = {schema}; SELECT ringpost_check({cluster})")
     }
 
     /// Creates the tables that are missing. See
@@ -107,8 +123,8 @@ impl Database {
         Ok(self.open(true).await?.2)
     }
 
-    /// Connects and migrates. Also returns the statement that selects the tables' schema, and the
-    /// result of [`Self::migrate`].
+    /// Connects and migrates. Also returns the tables' schema, and the result of
+    /// [`Self::migrate`].
     async fn open(&self, is_forced: bool) -> Result<(Session, String, u64), DatabaseError> {
         let session = Session::open(&self.login.load_full()).await?;
         let begin = format!("{BEGIN}; {}", settings(MIGRATION_TIMEOUT));
@@ -121,11 +137,34 @@ impl Database {
         let set_search_path = format!("SET LOCAL search_path = {schema}");
         session.execute(&set_search_path).await?;
         let created = self.migrate(&session, &schema, is_forced).await?;
+        // Once the migration is recorded, a missing index usually means that `pg_restore` is about
+        // to create it, which would fail if a node had. So only the first connection checks.
+        let is_first = locked(&self.schema).as_ref() != Some(&schema);
+        let needs_index =
+            index::is_pending(&session).await? || is_first && !index::is_valid(&session).await?;
         session.execute("COMMIT").await?;
         if locked(&self.schema).replace(schema.clone()).as_ref() != Some(&schema) {
             tracing::info!(node = %self.router.me(), %schema, "using the tables in PostgreSQL");
+            *locked(&self.index_task) = None;
         }
-        Ok((session, set_search_path, created))
+        if needs_index {
+            self.build_index(&schema);
+        }
+        Ok((session, schema, created))
+    }
+
+    /// Starts the index's migration in the background, unless it is running.
+    fn build_index(&self, schema: &str) {
+        let mut task = locked(&self.index_task);
+        if task.as_ref().is_none_or(AbortOnDropHandle::is_finished) {
+            let migration = IndexMigration {
+                login: Arc::clone(&self.login),
+                router: Arc::clone(&self.router),
+                schema: schema.to_owned(),
+                setup: self.setup(schema, MIGRATION_TIMEOUT),
+            };
+            *task = Some(AbortOnDropHandle::new(tokio::spawn(migration.run())));
+        }
     }
 
     /// Returns whether the cluster has used an archive, or `None` if this node owns no partition
@@ -222,7 +261,7 @@ impl Database {
         }
         let is_repair = missing > 0;
         let is_claimed = self.is_claimed(session, schema).await?;
-        if is_claimed && !is_repair && version(session).await? >= MIGRATIONS.len() {
+        if is_claimed && !is_repair && version(session).await? >= REQUIRED_VERSION {
             return Ok(0);
         }
         let deadline = Instant::now() + PARTITION_WAIT;
@@ -248,13 +287,14 @@ impl Database {
                 "CREATE TABLE IF NOT EXISTS ringpost_migrations (version integer PRIMARY KEY)";
             session.execute(create).await?;
         }
-        for (version, migration) in (1..).zip(MIGRATIONS).skip(applied) {
+        for (version, migration) in MIGRATIONS.iter().filter(|(version, _)| *version > applied) {
             let record = format!(
                 "INSERT INTO ringpost_migrations VALUES ({version}) ON CONFLICT DO NOTHING"
             );
             self.run_migration(session, migration).await?;
             session.execute(&record).await?;
         }
+        index::record_if_valid(session).await?;
         // Leave the tables alone if a restore has created them.
         session.execute("SELECT ringpost_expect_keys()").await?;
         if !is_claimed {
@@ -313,14 +353,13 @@ async fn exists(session: &Session, table: &str) -> Result<bool, DatabaseError> {
     session.value(&statement).await
 }
 
-/// Returns the number of migrations that have been applied.
-async fn version(session: &Session) -> Result<usize, DatabaseError> {
+/// Returns the highest version that has been applied.
+async fn version(session: &Session) -> Result<i32, DatabaseError> {
     if !exists(session, "ringpost_migrations").await? {
         return Ok(0);
     }
     let statement = "SELECT coalesce(max(version), 0) FROM ringpost_migrations";
-    let version: i32 = session.value(statement).await?;
-    Ok(version.try_into().unwrap_or_default())
+    session.value(statement).await
 }
 
 /// Returns the name of the cluster that has claimed a schema's tables.

@@ -31,8 +31,12 @@ use crate::store::{ArchiveError, ArchiveResult, Expected, LoadQuery, Side, Surve
 
 /// Marks a file as an archive. It is "ring" in ASCII.
 const APPLICATION_ID: i32 = 0x7269_6e67;
-/// The version of `schema.sql`.
+/// The version of the tables. A node rejects a file with a later one, so it increases only with a
+/// change that the previous release would misread.
 const SCHEMA_VERSION: i32 = 2;
+/// The changes since `schema.sql` was first released, which run in order whenever a file is opened.
+/// Each is atomic, and takes no lock if the file already has it.
+const UPGRADES: [&str; 1] = [include_str!("upgrades/1_importing_index.sql")];
 /// How long a connection waits for another process to release the file.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long truncating the write-ahead log waits for readers. It blocks all writers meanwhile.
@@ -63,7 +67,8 @@ fn unusable(reason: impl Into<String>) -> ArchiveError {
 }
 
 impl Database {
-    /// Opens a file. If it is new, it gets the tables and `file_id`.
+    /// Opens a file. If it is new, it gets the tables and `file_id`, and if it is old, it is
+    /// upgraded.
     pub fn open(path: &Path, file_id: u64) -> ArchiveResult<Self> {
         create_private(path).map_err(|error| unusable(format!("cannot create it: {error}")))?;
         let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
@@ -110,6 +115,9 @@ impl Database {
             (APPLICATION_ID, SCHEMA_VERSION, _) => {}
             (APPLICATION_ID, ..) => return Err(unusable("another version of Ringpost wrote it")),
             _ => return Err(unusable("it is another application's database")),
+        }
+        for upgrade in UPGRADES {
+            connection.execute_batch(upgrade)?;
         }
         let file_id: i64 =
             connection.query_row("SELECT file_id FROM archive", [], |row| row.get(0))?;

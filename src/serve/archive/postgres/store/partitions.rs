@@ -12,6 +12,7 @@ use super::rooms::room_name;
 use super::{DatabaseResult, number};
 use crate::columns::{InvalidRow, from_bigint, to_bigint};
 use crate::postgres::connection::Connection;
+use crate::postgres::index::IS_VALID;
 use crate::store::{Expected, IMPORTING_MAX, PartitionStatus, Survey};
 
 /// Number of parts in which a survey compares the partitions with what it has seen before.
@@ -115,13 +116,14 @@ pub(super) async fn survey(
     connection: &Connection,
     buckets: &mut Vec<Bucket>,
 ) -> DatabaseResult<Survey> {
-    // The last condition is that of the index `ringpost_rows_importing`.
+    // The last conditions are those of the index `ringpost_rows_importing`. Until it is built, each
+    // survey would read the whole table.
     let general = format!(
         r"
         SELECT 'ringpost_messages'::regclass::oid,
             EXISTS (SELECT FROM ringpost_rooms WHERE is_conversation AND is_stale),
             ARRAY(SELECT room FROM ringpost_rows
-                WHERE key = E'table:import\n'
+                WHERE {IS_VALID} AND key = E'table:import\n'
                     AND position('\x69735f636f6d706c657465c2'::bytea IN encoded) > 0
                 ORDER BY room LIMIT {IMPORTING_MAX})"
     );
