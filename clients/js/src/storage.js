@@ -55,6 +55,12 @@ function fitting(items, max) {
     .filter((item) => (length += JSON.stringify(item).length) <= CHARACTERS_MAX);
 }
 
+/**
+ * Upgrades a room or a member that 0.5.0 saved, when `permissions` was called `rights`.
+ * @param {any} saved
+ */
+const upgraded = ({ rights, ...saved }) => (rights ? { ...saved, permissions: rights } : saved);
+
 /** @type {typeof import("../storage.d.ts").indexedStorage} */
 export function indexedStorage({ user, name = "ringpost", onError }) {
   const databaseName = JSON.stringify([name, user]);
@@ -233,8 +239,11 @@ export function indexedStorage({ user, name = "ringpost", onError }) {
 
   return {
     user,
-    loadList: () => load(LIST),
-    loadChat: load,
+    loadList: async () => (await load(LIST))?.map(upgraded),
+    async loadChat(room) {
+      const chat = await load(room);
+      return chat && { ...chat, members: chat.members?.map(upgraded) };
+    },
     loadOutbox: async () =>
       (await transact(OUTBOX, "readonly", (outbox) => outbox.getAll()).catch(report)) ?? [],
     saveList: (rooms) => save(LIST, () => fitting(rooms, ROOMS_MAX)),
