@@ -7,6 +7,7 @@
 //! - [`ledger`] checks a workload against the delivery guarantees, and [`Rng`] makes its choices
 //!   reproducible. [`workload`] has ready-made ones for fault tests.
 //! - [`answers`] compares reads from memory with reads from the archive.
+//! - [`fixtures`] opens what earlier releases have stored.
 //! - [`wait`] polls for conditions with deadlines.
 
 #![allow(
@@ -23,6 +24,7 @@ pub mod backend;
 pub mod client;
 pub mod cluster;
 pub mod difference;
+pub mod fixtures;
 pub mod frames;
 pub mod generated;
 pub mod herd;

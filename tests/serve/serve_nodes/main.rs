@@ -18,6 +18,7 @@ mod cluster {
     pub mod map;
 }
 mod features;
+mod formats;
 mod kit;
 mod messaging {
     pub mod messages;

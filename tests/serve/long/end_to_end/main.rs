@@ -31,7 +31,6 @@ mod replication {
     pub mod archived_backup;
     pub mod backup;
     pub mod disk;
-    pub mod formats;
     pub mod replicas;
 }
 mod server {

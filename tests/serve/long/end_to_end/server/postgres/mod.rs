@@ -7,6 +7,8 @@ mod connection;
 mod failover;
 mod faults;
 mod hosts;
+mod formats;
+mod migrations;
 mod outbox;
 mod partitions;
 mod passivation;
