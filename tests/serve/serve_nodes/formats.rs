@@ -32,7 +32,7 @@ const FIXTURES: [&str; 12] = [
 ];
 
 /// The versions of which only backups stay readable.
-const EARLY_VERSIONS: [&str; 3] = ["0.3.0", "0.3.0+d0464164", "0.4.0"];
+const EARLY_VERSIONS: [&str; 2] = ["0.3.0", "0.4.0"];
 
 const TEN_YEARS: Duration = Duration::from_hours(24 * 3653);
 
