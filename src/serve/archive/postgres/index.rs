@@ -15,7 +15,7 @@ use futures_util::future::{join, join4};
 use ringpost_base::util::backoff::Backoff;
 use ringpost_engine::router::Router;
 use ringpost_net::credentials::Reloadable;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::connection::{BEGIN, DatabaseError, Session};
 use super::failures::FailureReporter;
@@ -45,6 +45,9 @@ const TIMEOUTS: &str =
 
 /// How long a build may take to show in `pg_locks`.
 const START_TIME: Duration = Duration::from_secs(1);
+/// How long a node waits for a build's answer. The server continues after that, and a later step
+/// finds the outcome. It is below the session's own timeout, which is for a silent server.
+const ANSWER_TIME: Duration = Duration::from_secs(10);
 /// Interval at which a node checks on a running build.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Bounds of the pause after an attempt, which grows because each may read the whole table.
@@ -143,11 +146,9 @@ impl IndexMigration {
             // Closing the session releases the lock as well.
             _ = guard.execute("COMMIT").await;
         };
-        match join(self.build(&builder), release).await.0 {
-            // The server continues after a timeout, and a later step finds the outcome.
-            Ok(()) | Err(DatabaseError::Timeout) => Ok(Step::Started(builder)),
-            Err(error) => Err(error),
-        }
+        let (answer, ()) = join(timeout(ANSWER_TIME, self.build(&builder)), release).await;
+        answer.unwrap_or(Ok(()))?;
+        Ok(Step::Started(builder))
     }
 
     /// Replaces whatever an earlier build has left.
