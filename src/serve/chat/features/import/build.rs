@@ -240,7 +240,13 @@ fn mark_read_operations(replica: &Replica, room: &StreamKey) -> Vec<Operation> {
 fn add_member(tx: &mut Transaction<'_>, room: &StreamKey, line: Member) {
     let replica = tx.replica();
     let since = line.added().unwrap_or(tx.next_version());
-    let Member { user, record, read } = line;
+    let Member {
+        user,
+        record,
+        read,
+        marked,
+        ..
+    } = line;
     let through = match replica.streams().last_message(room, Offset::MAX) {
         // Timestamps are not unique, so the line's place in the file breaks the tie.
         Some(last) if last.message.ts_ms == read.unix_ms() => last.version,
@@ -252,6 +258,13 @@ fn add_member(tx: &mut Transaction<'_>, room: &StreamKey, line: Member) {
         &MembershipRecord { since, ..record },
         through,
     );
+    if let Some((version, archived_at)) = marked {
+        let mut stored = replica.streams().messages(room);
+        let stored = stored.find(|entry| entry.version == version);
+        let offset = stored.map_or(archived_at, |entry| entry.offset);
+        let offset = offset.min(member.read);
+        member = member.with_reader(false, offset);
+    }
     let unread = replica.streams().numbered(room).rev();
     let unread = unread.take_while(|entry| entry.number > member.count);
     let own = unread.filter(|entry| entry.message.from() == user.as_str());

@@ -7,13 +7,15 @@ use std::collections::BTreeMap;
 use ringpost_common::config::DEFAULT_MESSAGE_BYTES_MAX;
 use ringpost_common::error::MessageState;
 use ringpost_common::id::{RoomName, UserId};
+use ringpost_replication::Offset;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 
 use crate::features::backup::SavedMessage;
 use crate::model::{
     Alerts, Data, MEMBER_DATA_BYTES_MAX, MemberDetails, MembershipRecord, Mentions, MessageFields,
-    Meta, Permissions, Prefs, ROOM_DATA_BYTES_MAX, Reactions, Version, can_grow, check_body_limits,
+    MessageName, Meta, Permissions, Prefs, ROOM_DATA_BYTES_MAX, Reactions, Version, can_grow,
+    check_body_limits,
 };
 
 /// How far a timestamp may be ahead of the clock, to allow for skew.
@@ -42,6 +44,10 @@ pub struct Member {
     pub(super) record: MembershipRecord,
     /// The highest version for the timestamp of the read position, or [`READ_ALL`].
     pub(super) read: Version,
+    /// The last message that the member has marked, if it has skipped later ones.
+    pub(super) receipt: Option<MessageName>,
+    /// That message's version, and its offset unless it is new. The plan looks them up.
+    pub(super) marked: Option<(Version, Offset)>,
 }
 
 impl Member {
@@ -81,6 +87,8 @@ struct MemberLine<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     reader: Option<bool>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    receipt: Option<ReceiptField<'a>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     history: Option<bool>,
     #[serde(skip_serializing_if = "Option::is_none")]
     added_ts: Option<u64>,
@@ -90,6 +98,13 @@ struct MemberLine<'a> {
     data: Option<&'a RawValue>,
     #[serde(borrow, skip_serializing_if = "Option::is_none")]
     prefs: Option<PrefsField<'a>>,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ReceiptField<'a> {
+    from: Cow<'a, str>,
+    id: Cow<'a, str>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -222,7 +237,7 @@ impl MemberLine<'_> {
             hides_history: self.history == Some(false),
             since,
             read: 0,
-            is_reader: self.reader.unwrap_or(self.read.is_some()),
+            is_reader: self.receipt.is_none() && self.reader.unwrap_or(self.read.is_some()),
             count: 0,
             has_read: self.read.is_some(),
             is_pending: true,
@@ -235,7 +250,16 @@ impl MemberLine<'_> {
             Some(0) => end_of(0),
             Some(ms) => end_of(parse_time("read", ms, now_ms)?.unix_ms()),
         };
-        Ok(Member { user, record, read })
+        let name = |it: &ReceiptField<'_>| {
+            MessageName::checked(&it.from, &it.id).ok_or("invalid `receipt`")
+        };
+        Ok(Member {
+            user,
+            record,
+            read,
+            receipt: self.receipt.as_ref().map(name).transpose()?,
+            marked: None,
+        })
     }
 }
 
@@ -317,11 +341,13 @@ pub fn room_line(room: &str, data: &Data) -> String {
 
 /// `read` is the timestamp of the last message that the member has read, unless that is all of
 /// them. If history is hidden, `member.since` must be in terms of [`imported_version`].
+/// `receipt` is the last message that a member who is not a reader has marked.
 pub fn member_line(
     room: &str,
     user: &UserId,
     member: &MembershipRecord,
     read: Option<u64>,
+    receipt: Option<&MessageName>,
 ) -> String {
     let prefs = &member.details.prefs;
     let is_reader = member.is_reader;
@@ -333,8 +359,12 @@ pub fn member_line(
         permissions: Some(member.permissions).filter(|own| *own != Permissions::default()),
         read,
         reader: (member.count > 0 && is_reader != read.is_some()).then_some(is_reader),
+        receipt: receipt.map(|name| ReceiptField {
+            from: name.sender().into(),
+            id: name.id().into(),
+        }),
         history: member.hides_history.then_some(false),
-        added_ts: Some(member.since.unix_ms()),
+        added_ts: Some(member.since.unix_ms()).filter(|ms| *ms > 0),
         added_after: (member.hides_history && added_after > 0).then_some(added_after),
         data: raw_data(&member.details.data),
         prefs: (*prefs != Prefs::default()).then(|| PrefsField {

@@ -60,7 +60,11 @@ impl Comparison {
         for item in self.items.iter().flatten() {
             match item {
                 Item::Room(_) => {}
-                Item::Member(member) => _ = query.users.insert(member.user.clone()),
+                Item::Member(member) => {
+                    query.users.insert(member.user.clone());
+                    let receipt = member.receipt.clone().filter(|_| may_have_messages);
+                    query.messages.extend(receipt);
+                }
                 Item::Message { saved, .. } => {
                     query.add_users_of(saved);
                     let name = || MessageName::new(saved.message.from(), saved.message.id());
@@ -294,6 +298,8 @@ impl<'a> Room<'a> {
                         user: user.clone(),
                         record,
                         read,
+                        receipt: None,
+                        marked: None,
                     };
                     room.members
                         .insert(user.clone(), (member, read <= imported_at));
@@ -320,7 +326,7 @@ impl<'a> Room<'a> {
         }
     }
 
-    fn add_member(&mut self, line: &Member) -> Verdict {
+    fn add_member(&mut self, line: &mut Member) -> Verdict {
         if let Some((own, is_imported)) = self.members.get(&line.user) {
             return has_member(own, *is_imported, line)
                 .then_some(false)
@@ -336,6 +342,11 @@ impl<'a> Room<'a> {
         if self.members.len() >= self.ctx.config.room_members_max {
             return Err("the room has as many members as --max-room-members allows");
         }
+        line.marked = line.receipt.as_ref().and_then(|name| {
+            let key = MessageKey::new(&self.stream, name.sender(), name.id());
+            let namesakes = self.namesakes.get(&key)?.iter();
+            namesakes.map(|it| (it.version, it.position.offset)).max()
+        });
         self.members.insert(line.user.clone(), (line.clone(), true));
         Ok(true)
     }
