@@ -22,6 +22,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use ringpost_archive::ownership::Standing;
 use ringpost_archive::store::PartitionStatus;
 use ringpost_archive::{Archive, ArchiveError};
+use ringpost_chat::features::backup::extent::{Extent, Loss};
 use ringpost_chat::features::import::{ImportRooms, Portion};
 use ringpost_chat::{
     Bookmark, Content, Cursor, Key, Message, Part, RestorePart, SAVED_BYTES, SavedRow, SavedStream,
@@ -63,6 +64,8 @@ const IMPORT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The room whose rows record restore progress. Any messages in it are treated like those in other
 /// rooms.
 const PROGRESS_ROOM: &str = "ringpost:restore";
+/// The room that has a row for each finished restore. Unlike the progress, these never expire.
+const RESTORED_ROOM: &str = "ringpost:restored";
 
 /// The reason a backup or restore step failed. Every step is safe to retry.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -98,6 +101,8 @@ pub enum BackupError {
     /// The block may be partially restored.
     #[error("a node has no memory left for more messages (--max-node-inbox-bytes)")]
     Full,
+    #[error("the cluster would drop messages, because {0}. To drop them, pass --accept-loss")]
+    WouldDrop(#[from] Loss),
     #[error(
         "the cluster is not empty: it contains messages or tombstones; a restore needs new nodes"
     )]
@@ -124,9 +129,11 @@ impl From<BackupError> for Fault {
             | Error::NotImported(_)
             | Error::NodesMissing => Self::new(ErrorCode::Unreachable, message),
             Error::Full => Self::new(ErrorCode::InboxFull, message),
-            Error::NotEmpty | Error::Finished | Error::OtherRestore | Error::OutOfOrder => {
-                Self::with_status(409, ErrorCode::NotAllowed, message)
-            }
+            Error::WouldDrop(_)
+            | Error::NotEmpty
+            | Error::Finished
+            | Error::OtherRestore
+            | Error::OutOfOrder => Self::with_status(409, ErrorCode::NotAllowed, message),
         }
     }
 }
@@ -190,6 +197,13 @@ impl BackupService {
         };
         let mut page = self.read_page(cursor, selection.room.is_some()).await?;
         page.is_restoring = was_restoring || self.is_restoring().await?;
+        if after.is_none() && selection.content != Content::Conversations {
+            let restored = self.restore_rows(RESTORED_ROOM).await?;
+            page.restored = restored.into_keys().collect();
+        }
+        let now = self.router.clock().since_start();
+        let filter = self.router.cluster.peer_filter();
+        page.cluster_created_ms = filter.identity(now).map_or(0, |own| own.created_ms);
         Ok(page)
     }
 
@@ -358,8 +372,7 @@ impl BackupService {
             let parts = try_join_all(fetches).await?;
             read_ahead = (2 * read_ahead + 1).min(READ_AHEAD_MAX);
             for (index, mut part) in parts.into_iter().enumerate() {
-                part.streams
-                    .retain(|saved| progress_entries(saved).next().is_none());
+                part.streams.retain(|saved| restore_row(saved).is_none());
                 let size = part.streams.iter().map(SavedStream::size).sum::<usize>();
                 bytes += size;
                 page.block.0.append(&mut part.streams);
@@ -422,8 +435,12 @@ impl BackupService {
     /// Executes one step of a restore.
     pub async fn restore(&self, request: RestoreRequest) -> Result<RestoreReply, BackupError> {
         let RestoreRequest { backup, step } = request;
-        if let RestoreStep::Import(portions) = step {
-            return self.import(&portions).await;
+        match &step {
+            RestoreStep::Import(portions) => return self.import(portions).await,
+            RestoreStep::Check(extents) => {
+                return self.check_kept(extents).map(|()| RestoreReply::default());
+            }
+            _ => {}
         }
         let progress = self.progress(backup).await?;
         let mut skipped = Skipped::default();
@@ -433,18 +450,29 @@ impl BackupService {
         let blocks = match (step, progress) {
             (RestoreStep::Begin, Progress::NotStarted) => {
                 self.check_empty().await?;
-                self.record_progress(backup, block_count(0)).await?;
+                self.record(PROGRESS_ROOM, backup, block_count(0)).await?;
                 0
             }
             (RestoreStep::Begin, Progress::Blocks(done)) => done,
             (RestoreStep::Block { number, .. }, Progress::Blocks(done)) if number < done => done,
-            (RestoreStep::Block { number, block }, Progress::Blocks(done)) if number == done => {
+            (
+                RestoreStep::Block {
+                    number,
+                    block,
+                    accepts_loss,
+                },
+                Progress::Blocks(done),
+            ) if number == done => {
+                self.check_block(&block, accepts_loss)?;
                 skipped = self.restore_block(block).await?;
-                self.record_progress(backup, block_count(done + 1)).await?;
+                self.record(PROGRESS_ROOM, backup, block_count(done + 1))
+                    .await?;
                 done + 1
             }
             (RestoreStep::Finish { blocks }, Progress::Blocks(done)) if blocks == done => {
-                self.record_progress(backup, Value::Removed).await?;
+                self.record(RESTORED_ROOM, backup, block_count(blocks))
+                    .await?;
+                self.record(PROGRESS_ROOM, backup, Value::Removed).await?;
                 blocks
             }
             (RestoreStep::Finish { blocks }, Progress::Finished) => blocks,
@@ -456,6 +484,25 @@ impl BackupService {
             skipped,
             imported: Vec::new(),
         })
+    }
+
+    /// Checks that a block is valid and, unless `accepts_loss` is set, that it would be kept. Its
+    /// messages may have expired since the whole file was checked.
+    fn check_block(&self, block: &Block, accepts_loss: bool) -> Result<(), BackupError> {
+        check_bodies(block)?;
+        let mut extents = Vec::new();
+        for saved in block.0.iter().filter(|_| !accepts_loss) {
+            Extent::add(&mut extents, saved);
+        }
+        self.check_kept(&extents)
+    }
+
+    /// Checks that this node's settings would drop none of these messages.
+    fn check_kept(&self, extents: &[Extent]) -> Result<(), BackupError> {
+        let (config, unix_ms) = (&self.router.config, self.router.unix_ms());
+        let access = config.access.load();
+        let check = |extent: &Extent| extent.check(&config.streams, &access.rules, unix_ms);
+        Ok(extents.iter().try_for_each(check)?)
     }
 
     /// Checks that the cluster has stored nothing. The archive may have an earlier cluster's data,
@@ -494,56 +541,59 @@ impl BackupService {
     /// Reads the restore progress for `backup`. Fails if the restore of another backup is
     /// unfinished.
     async fn progress(&self, backup: u64) -> Result<Progress, BackupError> {
-        // Progress rows sort directly after `Key::Sent`.
-        let before = (progress_room(), Key::Sent);
-        let mut next = Some(Cursor {
-            backup,
-            content: Content::Memory,
-            partition: self.router.topology().view.partition(PROGRESS_ROOM),
-            place: Bookmark::Rows(Some(before)),
-        });
-        let own_key = Key::Restore(backup);
-        let mut progress = Progress::NotStarted;
-        while let Some(cursor) = next {
-            let part = self.fetch_part(&cursor).await?;
-            // A row holds a block count while its restore is running, and a tombstone once it has
-            // finished.
-            for entry in part.streams.iter().flat_map(progress_entries) {
-                progress = match (entry.key == own_key, &entry.state.value) {
-                    (true, Value::Encoded(blocks)) => {
-                        Progress::Blocks(rpc::decode(blocks).map_err(|_| BackupError::OutOfOrder)?)
-                    }
-                    (true, _) => Progress::Finished,
-                    (false, Value::Encoded(_)) => return Err(BackupError::OtherRestore),
-                    (false, _) => progress,
-                };
-            }
-            // Stop once the part contains anything else, because we are then past the progress
-            // rows.
-            let is_past = part
-                .streams
-                .iter()
-                .any(|saved| progress_entries(saved).next().is_none());
-            next = part.next.filter(|_| !is_past);
+        let mut rows = self.restore_rows(PROGRESS_ROOM).await?;
+        let own = rows.remove(&backup);
+        // A row holds a block count while its restore is running, and a tombstone once it has
+        // finished.
+        if rows.values().any(|value| !value.is_tombstone()) {
+            return Err(BackupError::OtherRestore);
         }
-        Ok(progress)
+        Ok(match own {
+            None => Progress::NotStarted,
+            Some(Value::Encoded(blocks)) => {
+                Progress::Blocks(rpc::decode(&blocks).map_err(|_| BackupError::OutOfOrder)?)
+            }
+            Some(_) => Progress::Finished,
+        })
     }
 
-    /// Records the progress of a restore.
+    /// Returns what a room has [recorded](Self::record), by backup ID.
+    async fn restore_rows(&self, room: &str) -> Result<BTreeMap<u64, Value>, BackupError> {
+        let stream = room_key(room);
+        let mut next = Some(Cursor {
+            partition: self.router.topology().view.partition(room),
+            // These rows sort directly after `Key::Sent`.
+            place: Bookmark::Rows(Some((stream.clone(), Key::Sent))),
+            ..first_cursor(Content::Memory)
+        });
+        let mut rows = BTreeMap::new();
+        while let Some(cursor) = next {
+            let part = self.fetch_part(&cursor).await?;
+            for saved in &part.streams {
+                match restore_row(saved).filter(|_| saved.stream == stream) {
+                    Some((backup, value)) => rows.insert(backup, value.clone()),
+                    None => return Ok(rows),
+                };
+            }
+            next = part.next;
+        }
+        Ok(rows)
+    }
+
+    /// Records the progress of a restore in one of the two rooms.
     ///
     /// Every update uses the same version, so that the outcome does not depend on any node's clock:
     /// a higher block count wins, and the final tombstone wins over all counts. That tombstone
     /// expires like any other.
-    async fn record_progress(&self, backup: u64, value: Value) -> Result<(), BackupError> {
+    async fn record(&self, room: &str, backup: u64, value: Value) -> Result<(), BackupError> {
         let version = Version(1);
         let state = Versioned { version, value };
-        let entry = SavedStream::from_entry(progress_room(), Key::Restore(backup), state);
+        let entry = SavedStream::from_entry(room_key(room), Key::Restore(backup), state);
         self.restore_block(Block(vec![entry])).await.map(drop)
     }
 
     /// Restores a block. Partitions are restored concurrently, and each partition's parts in order.
     async fn restore_block(&self, block: Block) -> Result<Skipped, BackupError> {
-        check_bodies(&block)?;
         let view = Arc::clone(&self.router.topology().view);
         let mut by_partition: BTreeMap<PartitionId, Vec<SavedStream>> = BTreeMap::new();
         for saved in block.0 {
@@ -719,8 +769,8 @@ fn is_well_formed(message: &Message) -> bool {
         && (meta.tags.is_empty() || are_tags(meta.tags))
 }
 
-fn progress_room() -> StreamKey {
-    StreamKey::Room(RoomName::new(PROGRESS_ROOM).expect("the name is valid"))
+fn room_key(name: &str) -> StreamKey {
+    StreamKey::Room(RoomName::new(name).expect("the name is valid"))
 }
 
 /// Returns the row value that records a block count. Encoded counts sort like the counts
@@ -729,15 +779,17 @@ fn block_count(blocks: u64) -> Value {
     Value::Encoded(Payload::new(blocks).to_bytes().into())
 }
 
-/// Returns the restore progress rows in `saved`. An owner saves each row separately, so they never
-/// share a [`SavedStream`] with other data.
-fn progress_entries(saved: &SavedStream) -> impl Iterator<Item = &SavedRow> {
-    let is_room = saved.stream.is_room() && saved.stream.as_str() == PROGRESS_ROOM;
-    let is_progress = |key: &Key| matches!(key, Key::Restore(_));
-    saved
-        .rows
-        .iter()
-        .filter(move |entry| is_room && is_progress(&entry.key))
+/// Returns the backup ID and the value, if `saved` is the record of a restore. An owner saves each
+/// row separately, so these never share a [`SavedStream`] with other data.
+fn restore_row(saved: &SavedStream) -> Option<(u64, &Value)> {
+    match saved.rows.first()? {
+        SavedRow {
+            key: Key::Restore(backup),
+            state,
+            ..
+        } => Some((*backup, &state.value)),
+        _ => None,
+    }
 }
 
 #[cfg(test)]

@@ -73,6 +73,9 @@ const RECENT_EVENTS: usize = 10_000;
 
 /// Maximum number of messages, or of member tombstones, per part of a backup.
 const SAVED_ITEMS: usize = 512;
+/// Number of messages among which a backup looks for a member's receipt. It passes over streamed
+/// messages whose ending the member has not read.
+const RECEIPT_CANDIDATES: usize = 4;
 /// The size, in bytes, at which no further part of a restore shares a query.
 const RECALLED_BYTES: usize = 2 * SAVED_BYTES;
 
@@ -647,17 +650,7 @@ impl<'a> Reader<'a> {
         while let Some(section) = part.wanted() {
             match section {
                 Section::Messages(after) => {
-                    let query = PageQuery {
-                        stream: stream.clone(),
-                        at: None,
-                        is_forward: true,
-                        around: None,
-                        count: SAVED_ITEMS,
-                        bytes_max: SAVED_BYTES,
-                        visible_from: Version::default(),
-                        user: None,
-                        dedupe_ms: self.shared.router().config.streams.ids_ms,
-                    };
+                    let query = self.whole_page(stream, SAVED_ITEMS);
                     let (records, more) = store.page(&expected, &query, Side::After(after)).await?;
                     with_replica(unpacked.as_ref(), &mut |replica, committed| {
                         part.add_messages(replica, committed, &records, more);
@@ -674,12 +667,46 @@ impl<'a> Reader<'a> {
                 }
             }
         }
+        while let Some(marked) = part.unresolved() {
+            part.resolve(marked, &self.last_through(stream, marked).await?);
+        }
         let part = part.finish(cursor);
         // The next row has yet to commit.
         if part.next.as_ref() == Some(cursor) {
             return Err(Outcome::Busy.into());
         }
         Ok(part)
+    }
+
+    /// Returns the query for up to `count` messages of a backup, in either direction.
+    fn whole_page(&self, stream: &StreamKey, count: usize) -> PageQuery {
+        PageQuery {
+            stream: stream.clone(),
+            at: None,
+            is_forward: true,
+            around: None,
+            count,
+            bytes_max: SAVED_BYTES,
+            visible_from: Version::default(),
+            user: None,
+            dedupe_ms: self.shared.router().config.streams.ids_ms,
+        }
+    }
+
+    /// Returns a room's last few messages up to an offset, newest first.
+    async fn last_through(
+        &self,
+        room: &StreamKey,
+        through: Offset,
+    ) -> ArchiveResult<Vec<MessageRecord>> {
+        let (store, expected) = (&self.shared.store, self.expected(room));
+        let later = store
+            .near(&expected, room, through + 1, Offset::MAX)
+            .await?;
+        let later = later.iter().filter(|(at, record)| *at == record.position);
+        let next = later.map(|(_, record)| record.sort_key()).min();
+        let query = self.whole_page(room, RECEIPT_CANDIDATES);
+        Ok(store.page(&expected, &query, Side::Before(next)).await?.0)
     }
 
     /// Restores some of the waiting parts, and at least one if there are any. They share a query,

@@ -77,8 +77,8 @@ pub use self::context::{Context, FeedConfig, PartitionConfig};
 pub use self::features::COMMANDS;
 pub use self::features::archive_page::{ArchivePage, Coverage};
 pub use self::features::backup::{
-    Bookmark, ClockReading, Content, Cursor, Listing, Part, RestorePart, SAVED_BYTES, SavedMessage,
-    SavedRow, SavedStream, Section, Skipped,
+    Bookmark, ClockReading, Content, Cursor, Listing, Part, Receipt, RestorePart, SAVED_BYTES,
+    SavedMessage, SavedRow, SavedStream, Section, Skipped,
 };
 pub use self::features::conversation::Conversation;
 pub use self::features::eviction::{Eviction, Evictor};

@@ -4,11 +4,14 @@
 use axum::extract::{Request, State};
 use hyper::header::CONTENT_TYPE;
 use ringpost_chat::Content;
-use ringpost_protocol::api::backup::{BLOCK_BYTES_MAX, MEDIA_TYPE, RestoreRequest};
+use ringpost_common::id::{RoomName, UserId};
+use ringpost_messaging::auth::access::{Access, Action, Decision, Subject};
+use ringpost_messaging::auth::login::SessionClaims;
+use ringpost_protocol::api::backup::{BLOCK_BYTES_MAX, Hidden, MEDIA_TYPE, RestoreRequest};
 use ringpost_protocol::api::bad;
 use ringpost_protocol::api::query::Flag;
-use ringpost_protocol::client::checked_room;
 use ringpost_protocol::client::json::schemas::Name;
+use ringpost_protocol::client::{checked_room, checked_user};
 use ringpost_protocol::websocket::handshake::single;
 use ringpost_protocol::wire::Wire as _;
 use serde::Deserialize;
@@ -36,6 +39,9 @@ pub(super) struct BackupQuery {
     /// Export only this room. Requires `export`.
     #[param(value_type = Option<Name>)]
     room: Option<String>,
+    /// Also report what the access rules hide of the room from this member. Requires `room`.
+    #[param(value_type = Option<Name>)]
+    user: Option<String>,
 }
 
 /// Read a backup page
@@ -69,10 +75,40 @@ pub(super) async fn backup(
         _ => Content::All,
     };
     let room = query.room.as_deref().map(checked_room).transpose()?;
+    let user = query.user.as_deref().map(checked_user).transpose()?;
+    let hidden = match (&user, &room) {
+        (Some(user), Some(room)) => Some(hidden(&admin.router.config.access.load(), user, room)),
+        (Some(_), None) => return Err(bad("`user` requires `room`")),
+        (None, _) => None,
+    };
     let selection = Selection { content, room };
     let after = query.after.as_deref();
-    let page = admin.backups.page(&selection, after).await?;
+    let mut page = admin.backups.page(&selection, after).await?;
+    page.hidden = hidden;
     Ok(respond(200, MEDIA_TYPE, page.encode_to_vec()))
+}
+
+/// Returns what the rules hide from a member, for whom only `nobody` counts. The user's token is
+/// unknown, so a rule that depends on a claim applies if it could match.
+fn hidden(access: &Access, user: &UserId, room: &RoomName) -> Hidden {
+    let claims = SessionClaims::partial(user);
+    let subject = Subject::new(user, Some(&claims));
+    let is_denied = |action| {
+        let decisions = access.decisions(&subject, action);
+        decisions.iter().any(Decision::is_for_nobody)
+    };
+    let is_subscriber = true;
+    Hidden {
+        room: is_denied(Action::Join(room)),
+        history: is_denied(Action::History {
+            room,
+            is_subscriber,
+        }),
+        members: is_denied(Action::RoomPresence {
+            room,
+            is_subscriber,
+        }),
+    }
 }
 
 /// Run a restore step
@@ -94,7 +130,8 @@ pub(super) async fn backup(
             description = "`bad_request`: the `Content-Type` is wrong, the body cannot be decoded, \
                            or an import has no archive."),
         (status = 409,
-            description = "`not_allowed`: the cluster is not empty, or the step is out of order."),
+            description = "`not_allowed`: the cluster is not empty or would drop messages, or the \
+                           step is out of order."),
         (status = 413, description = "`too_large`: the body exceeds 64 MiB."),
         (status = 503,
             description = "`unreachable`: this node is not ready, an owner did not respond, or the \

@@ -9,9 +9,11 @@
 //! through the feed, like any other change.
 
 pub mod archived;
+pub mod extent;
 pub(crate) mod listings;
 mod members;
 pub mod recall;
+mod receipts;
 mod saved;
 
 use std::cmp::Reverse;
@@ -22,6 +24,7 @@ use ringpost_common::id::StreamKey;
 use ringpost_replication::{Millis, Offset};
 
 use self::recall::{Namesakes, Recalled, Recollection};
+pub use self::receipts::Receipt;
 use self::saved::ITEM_BYTES;
 pub use self::saved::{
     Bookmark, Content, Cursor, Part, RestorePart, SAVED_BYTES, SavedMessage, SavedRow, SavedStream,
@@ -135,10 +138,7 @@ pub fn save(
                 stream: key.clone(),
                 messages,
                 rows: members::opening_tally(replica, &key)
-                    .map(|state| SavedRow {
-                        key: Key::Tally,
-                        state,
-                    })
+                    .map(|state| SavedRow::new(Key::Tally, state))
                     .into_iter()
                     .collect(),
                 is_archived: false,
@@ -155,14 +155,15 @@ pub fn save(
     }
     // All messages are saved, so continue with the rows.
     *listing = Listing::default();
-    let entries = replica.rows().after(last_entry.as_ref());
-    for entry in entries.filter_map(|entry| members::saved(replica, entry)) {
+    for entry in replica.rows().after(last_entry.as_ref()) {
+        let Some((saved, _)) = members::saved(replica, &entry) else {
+            continue;
+        };
         // The replica lacks the state from before an uncommitted change, so wait for the commit.
         if bytes >= SAVED_BYTES || members::must_wait_for(replica, &entry, committed) {
             return (streams, Some(Bookmark::Rows(last_entry)));
         }
-        last_entry = Some((entry.stream.clone(), entry.key.clone()));
-        let saved = SavedStream::from_entry(entry.stream, entry.key, entry.state);
+        last_entry = Some((entry.stream, entry.key));
         bytes += saved.size();
         streams.push(saved);
     }
@@ -238,7 +239,17 @@ pub(crate) fn restore(
         if saved.is_archived {
             skipped += bypass_memory(tx, &mut saved);
         }
+        let marked = saved.rows.iter().filter(|row| row.receipt.is_some());
+        let marked: Vec<_> = marked.cloned().collect();
         skipped += restore_portion(tx, saved)?;
+        for row in &marked {
+            tx.append_all(receipts::restore_operation(
+                tx.replica(),
+                &stream,
+                row,
+                recalled,
+            ));
+        }
         if has_archive && may_leave && tx.replica().rows().is_conversation(&stream) {
             leaving.insert(stream);
         }
@@ -304,7 +315,7 @@ fn bypass_memory(tx: &mut Transaction<'_>, saved: &mut SavedStream) -> Skipped {
         _ => !has_data,
     };
     let unused: Vec<_> = saved.rows.extract_if(.., covers_nothing).collect();
-    for SavedRow { key, state } in unused {
+    for SavedRow { key, state, .. } in unused {
         let version = state.version;
         let kind = match key {
             Key::Messages | Key::MessagesFrom(_) | Key::Sent => EventKind::Removed { key, version },
@@ -351,6 +362,15 @@ fn restore_portion(tx: &mut Transaction<'_>, saved: SavedStream) -> Result<Skipp
         {
             (*key, *is_restored) = (MessageKey::NONE, true);
         }
+    }
+    // Without an archive, memory has a conversation's only copy, so all of it must fit.
+    if is_conversation && !ctx.has_archive() && !operations.is_empty() {
+        let size = |operation: &Operation| match operation {
+            Operation::Append { message, .. } => ID_BYTES + ENTRY_BYTES + message.size(),
+            _ => 0,
+        };
+        let bytes = operations.iter().map(size).sum();
+        tx.replica().budget().check_backend_fits(bytes)?;
     }
     tx.append_all(operations);
     // The expired messages are the oldest ones.
@@ -499,7 +519,7 @@ fn restore_rows(
 ) {
     // The tombstones must also cover the messages that the earlier operations append.
     let end = replica.end() + operations.len() as Offset;
-    for SavedRow { key, state } in rows {
+    for SavedRow { key, state, .. } in rows {
         if let Key::Member(_) = key {
             operations.extend(members::restore_member_operations(
                 replica, stream, key, &state,

@@ -1,6 +1,7 @@
 //! Request and response types for `GET /v1/backup` and `POST /v1/restore`. Their wire format is
 //! defined in `backup.proto`.
 
+use ringpost_chat::features::backup::extent::Extent;
 use ringpost_chat::features::import::{Imported, Portion};
 use ringpost_chat::{SavedStream, Skipped};
 
@@ -27,6 +28,22 @@ pub struct BackupPage {
     pub may_lack: bool,
     /// Whether a restore into this cluster has started but not finished.
     pub is_restoring: bool,
+    /// When the cluster was bootstrapped, in ms since the Unix epoch, or 0 if that is unknown.
+    pub cluster_created_ms: u64,
+    /// The IDs of the backups that have been restored into the cluster. Only on the first page.
+    pub restored: Vec<u64>,
+    /// `None` unless the request names a user.
+    pub hidden: Option<Hidden>,
+}
+
+/// What the access rules hide of a room from one of its members.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Hidden {
+    /// All of it, because nobody may join.
+    pub room: bool,
+    pub history: bool,
+    /// The other members.
+    pub members: bool,
 }
 
 /// A request to run one step of a restore. Every step is safe to retry.
@@ -40,10 +57,17 @@ pub struct RestoreRequest {
 /// The steps of a restore, in the order in which they run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RestoreStep {
+    /// Fails if the cluster would drop some of these messages. It changes nothing.
+    Check(Vec<Extent>),
     /// Starts a restore into an empty cluster, or queries the progress of one that has started.
     Begin,
     /// Restores one block. Blocks are numbered from 0.
-    Block { number: u64, block: Block },
+    Block {
+        number: u64,
+        block: Block,
+        /// Whether to restore it even if it would fail a [`Self::Check`].
+        accepts_loss: bool,
+    },
     /// Completes the restore, which consisted of `blocks` blocks.
     Finish { blocks: u64 },
     /// Imports conversations into a cluster that need not be empty. It is independent of all other

@@ -1,15 +1,17 @@
 //! Conversions for `backup.proto`: backup contents and restore requests.
 
+use ringpost_chat::features::backup::extent::Extent;
 use ringpost_chat::features::import::{Imported, Portion};
 use ringpost_chat::{
-    Bookmark, Content, Cursor, Part, SavedMessage, SavedRow, SavedStream, Section, Skipped, SortKey,
+    Bookmark, Content, Cursor, Part, Receipt, SavedMessage, SavedRow, SavedStream, Section,
+    Skipped, SortKey,
 };
 
 use super::field::{ensure, number, optional, required};
 use super::proto::backup_cursor::last_archived;
-use super::proto::{backup_cursor, imported, restore_request};
+use super::proto::{backup_cursor, backup_page, imported, restore_request, saved_row};
 use super::{Wire, WireError, proto};
-use crate::api::backup::{BackupPage, Block, RestoreReply, RestoreRequest, RestoreStep};
+use crate::api::backup::{BackupPage, Block, Hidden, RestoreReply, RestoreRequest, RestoreStep};
 
 impl Wire for SavedMessage {
     type Proto = proto::SavedMessage;
@@ -44,6 +46,7 @@ impl Wire for SavedRow {
         proto::SavedRow {
             key: Some(self.key.into_proto()),
             state: Some(self.state.into_proto()),
+            receipt: self.receipt.map(Wire::into_proto),
         }
     }
 
@@ -51,6 +54,49 @@ impl Wire for SavedRow {
         Ok(Self {
             key: required(proto.key)?,
             state: required(proto.state)?,
+            receipt: optional(proto.receipt)?,
+        })
+    }
+}
+
+impl Wire for Receipt {
+    type Proto = saved_row::Receipt;
+
+    fn into_proto(self) -> Self::Proto {
+        saved_row::Receipt {
+            version: self.version.into_proto(),
+            name: Some(self.name.into_proto()),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            version: Wire::from_proto(proto.version)?,
+            name: required(proto.name)?,
+        })
+    }
+}
+
+impl Wire for Extent {
+    type Proto = proto::Extent;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::Extent {
+            stream: Some(self.stream.into_proto()),
+            is_archived: self.is_archived,
+            messages: self.messages,
+            bytes: self.bytes,
+            oldest_ms: self.oldest_ms,
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            stream: required(proto.stream)?,
+            is_archived: proto.is_archived,
+            messages: number(proto.messages)?,
+            bytes: number(proto.bytes)?,
+            oldest_ms: number(proto.oldest_ms)?,
         })
     }
 }
@@ -233,6 +279,13 @@ impl Wire for BackupPage {
             next: self.next.unwrap_or_default(),
             percent: self.percent,
             is_restoring: self.is_restoring,
+            cluster_created_ms: self.cluster_created_ms,
+            restored: self.restored,
+            hidden: self.hidden.map(|it| backup_page::Hidden {
+                room: it.room,
+                history: it.history,
+                members: it.members,
+            }),
             may_lack: self.may_lack,
         }
     }
@@ -249,6 +302,13 @@ impl Wire for BackupPage {
             next: Some(proto.next).filter(|next| !next.is_empty()),
             percent: proto.percent,
             is_restoring: proto.is_restoring,
+            cluster_created_ms: number(proto.cluster_created_ms)?,
+            restored: proto.restored,
+            hidden: proto.hidden.map(|it| Hidden {
+                room: it.room,
+                history: it.history,
+                members: it.members,
+            }),
             may_lack: proto.may_lack,
         })
     }
@@ -261,8 +321,16 @@ impl Wire for RestoreRequest {
         use restore_request::{NumberedBlock, Step};
         let step = match self.step {
             RestoreStep::Begin => Step::Begin(proto::Empty {}),
-            RestoreStep::Block { number, block } => Step::Block(NumberedBlock {
+            RestoreStep::Check(extents) => Step::Check(restore_request::Check {
+                extents: extents.into_proto(),
+            }),
+            RestoreStep::Block {
                 number,
+                block,
+                accepts_loss,
+            } => Step::Block(NumberedBlock {
+                number,
+                accepts_loss,
                 block: Some(block.into_proto()),
             }),
             RestoreStep::Finish { blocks } => Step::Finish(blocks),
@@ -283,7 +351,9 @@ impl Wire for RestoreRequest {
             Step::Block(numbered) => RestoreStep::Block {
                 number: number(numbered.number)?,
                 block: required(numbered.block)?,
+                accepts_loss: numbered.accepts_loss,
             },
+            Step::Check(check) => RestoreStep::Check(Wire::from_proto(check.extents)?),
             Step::Finish(blocks) => RestoreStep::Finish {
                 blocks: number(blocks)?,
             },

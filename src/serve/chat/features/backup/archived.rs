@@ -6,16 +6,17 @@
 //! if the room is passive. Either is at least as new as the start of the backup, so it does not
 //! matter when a room is passivated or activated.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use ringpost_common::error::Outcome;
 use ringpost_common::id::StreamKey;
 use ringpost_replication::{EpochId, Offset};
 
-use super::members;
 use super::saved::{
     Bookmark, Content, Cursor, Part, SAVED_BYTES, SavedMessage, SavedRow, SavedStream, Section,
 };
+use super::{members, receipts};
 use crate::context::Context;
 use crate::features::{activation, feed};
 use crate::model::{
@@ -26,6 +27,9 @@ use crate::transaction::View;
 
 /// Maximum number of tombstones per portion.
 const PORTION_TOMBSTONES: usize = 256;
+/// Maximum number of [unresolved](ArchivedPart::unresolved) offsets per part. Each takes two
+/// queries, and all must finish within the timeout of one read.
+const UNRESOLVED_MAX: usize = 8;
 
 /// Returns the response to [`Bookmark::Backlog`], which has no `next` once the wait is over.
 ///
@@ -71,6 +75,9 @@ pub struct ArchivedPart {
     streams: Vec<SavedStream>,
     /// Whether the part ends in the middle of a section.
     is_full: bool,
+    /// For each offset at which receipts end, the indexes in `streams` of the memberships whose
+    /// last marked message may be in the archive only.
+    unresolved: BTreeMap<Offset, Vec<usize>>,
 }
 
 impl ArchivedPart {
@@ -81,12 +88,26 @@ impl ArchivedPart {
             section: Some(section),
             streams: Vec::new(),
             is_full: false,
+            unresolved: BTreeMap::new(),
         }
     }
 
     /// Returns the section that the caller must add, or `None` if the part is finished.
     pub fn wanted(&self) -> Option<Section> {
         self.section.clone().filter(|_| !self.is_full)
+    }
+
+    /// Returns an offset that the caller must [resolve](Self::resolve) before it finishes the part.
+    pub fn unresolved(&self) -> Option<Offset> {
+        self.unresolved.keys().next().copied()
+    }
+
+    /// Adds the receipts that end at `marked`, given the archive's last few messages up to that
+    /// offset, newest first.
+    pub fn resolve(&mut self, marked: Offset, earlier: &[MessageRecord]) {
+        for index in self.unresolved.remove(&marked).unwrap_or_default() {
+            receipts::resolve(&mut self.streams[index].rows[0], marked, earlier);
+        }
     }
 
     pub fn finish(self, cursor: &Cursor) -> Part {
@@ -146,10 +167,7 @@ impl ArchivedPart {
                 stream: key.clone(),
                 messages: run.iter().map(saved).collect(),
                 is_archived: tally.is_none(),
-                rows: Vec::from_iter(tally.map(|state| SavedRow {
-                    key: Key::Tally,
-                    state,
-                })),
+                rows: Vec::from_iter(tally.map(|state| SavedRow::new(Key::Tally, state))),
             });
         }
         let last = records.last().filter(|_| may_have_more);
@@ -175,12 +193,16 @@ impl ArchivedPart {
                 state: state.clone(),
                 offset,
             };
-            if bytes >= SAVED_BYTES || members::must_wait_for(replica, &row, committed) {
+            let is_full = bytes >= SAVED_BYTES || self.unresolved.len() >= UNRESOLVED_MAX;
+            if is_full || members::must_wait_for(replica, &row, committed) {
                 return self.advance(Some(Section::Rows(after)));
             }
             after = Some(key.clone());
-            if let Some(row) = members::saved(replica, row).filter(|_| !is_saved_later) {
-                let saved = SavedStream::from_entry(row.stream, row.key, row.state);
+            if !is_saved_later && let Some((saved, unresolved)) = members::saved(replica, &row) {
+                if let Some(marked) = unresolved {
+                    let waiting = self.unresolved.entry(marked).or_default();
+                    waiting.push(self.streams.len());
+                }
                 bytes += saved.size();
                 self.streams.push(saved);
             }
@@ -190,9 +212,8 @@ impl ArchivedPart {
 
     /// Adds a page of the archive's tombstones. More may follow if it has `limit` members.
     pub fn add_tombstones(&mut self, tombstones: &[(Key, Version)], limit: usize) {
-        let row = |(key, version): &(Key, Version)| SavedRow {
-            key: key.clone(),
-            state: Versioned::removed(*version),
+        let row = |(key, version): &(Key, Version)| {
+            SavedRow::new(key.clone(), Versioned::removed(*version))
         };
         for tombstones in tombstones.chunks(PORTION_TOMBSTONES) {
             self.streams.push(SavedStream {

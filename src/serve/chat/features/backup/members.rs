@@ -1,17 +1,20 @@
 //! Backup and restore of tallies and memberships.
 //!
 //! A restored message keeps its sequence number, so each member's read count stays valid and the
-//! restore derives the read position from it. Users' room indexes are not saved. Instead,
-//! memberships are restored as pending, which makes the owner index them again.
+//! restore derives the read position from it, and from its [receipt](super::receipts). Users' room
+//! indexes are not saved. Instead, memberships are restored as pending, which makes the owner index
+//! them again.
 //!
 //! A room's rows follow its messages in a backup, so the messages come with an empty tally that
 //! makes the room a conversation.
 
 use std::sync::Arc;
 
-use ringpost_common::id::StreamKey;
+use ringpost_common::id::{StreamKey, UserId};
 use ringpost_replication::Offset;
 
+use super::receipts::{self, Found};
+use super::saved::SavedStream;
 use crate::features::{tally, unread_counts};
 use crate::model::{
     Key, MembershipRecord, Operation, Recount, Row, Tally, Value, Version, Versioned, record,
@@ -45,16 +48,18 @@ fn restored(own: Option<&Versioned>, saved: &Versioned) -> Versioned {
     Versioned::member(unread, version)
 }
 
-/// Returns a row with its offsets cleared, or `None` if backups omit it.
-pub(super) fn saved(replica: &Replica, mut entry: Row) -> Option<Row> {
-    match (&entry.key, &mut entry.state.value) {
+/// Returns a portion that has only this row, with its offsets cleared, or `None` if backups omit
+/// it. The offset is [`Found::unresolved`].
+pub(super) fn saved(replica: &Replica, row: &Row) -> Option<(SavedStream, Option<Offset>)> {
+    let mut state = row.state.clone();
+    let mut found = Found::default();
+    match (&row.key, &mut state.value) {
         (Key::Room(_), _) | (Key::Tally, Value::Removed) => return None,
         (Key::Member(user), Value::Member(member)) => {
-            // Backups omit endings, so rewind the count to before any streaming response whose end
-            // the member has not read.
-            unread_counts::rewind_to_unread_endings(replica, &entry.stream, user, member);
+            rewind(replica, &row.stream, user, member);
+            found = receipts::find(replica, &row.stream, member);
             // A restore only needs to know whether the last notice covered all messages.
-            let is_notified = member.notice > tally::last_offset(replica, &entry.stream);
+            let is_notified = member.notice > tally::last_offset(replica, &row.stream);
             (member.read, member.notice) = (0, is_notified.into());
             *member = member.clone().with_reader(member.is_reader, 0);
         }
@@ -64,7 +69,24 @@ pub(super) fn saved(replica: &Replica, mut entry: Row) -> Option<Row> {
         }
         _ => {}
     }
-    Some(entry)
+    let mut saved = SavedStream::from_entry(row.stream.clone(), row.key.clone(), state);
+    saved.rows[0].receipt = found.receipt;
+    Some((saved, found.unresolved))
+}
+
+/// Rewinds a member's count to before any streaming response whose end it has not read, because
+/// backups omit endings. The member's receipt may keep its read position after such a response,
+/// where only a recorded mention counts.
+fn rewind(replica: &Replica, room: &StreamKey, user: &UserId, member: &mut MembershipRecord) {
+    unread_counts::rewind_to_unread_endings(replica, room, user, member);
+    let (read, count) = (member.read, member.count);
+    let passed = replica.stream(room).into_iter();
+    let passed = passed.flat_map(|stream| stream.through(read)).rev();
+    for entry in passed.take_while(|entry| entry.number == 0 || entry.number > count) {
+        if !member.has_seen(entry.number) && entry.mentions(user, Offset::MAX) {
+            member.details = member.details.with(|it| it.mentioned.insert(entry.number));
+        }
+    }
 }
 
 /// Returns the empty tally that accompanies a conversation's messages. Without it, a restore would

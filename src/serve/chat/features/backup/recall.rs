@@ -59,6 +59,8 @@ impl RecallQuery {
                 if let Key::Member(user) = &row.key {
                     query.users.insert(user.clone());
                 }
+                let receipt = row.receipt.as_ref();
+                query.messages.extend(receipt.map(|it| it.name.clone()));
             }
         }
         queries.into_values().collect()
@@ -94,7 +96,7 @@ impl Recalled {
     }
 
     /// Returns whether a tombstone covers a row.
-    pub(super) fn removes_row(&self, SavedRow { key, state }: &SavedRow) -> bool {
+    pub(super) fn removes_row(&self, SavedRow { key, state, .. }: &SavedRow) -> bool {
         let erasures = match key {
             Key::Tally | Key::Member(_) | Key::Table(_) => &[Key::Members, Key::Rooms][..],
             _ => &[],

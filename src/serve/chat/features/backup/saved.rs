@@ -6,6 +6,7 @@ use ringpost_cluster::ring::PartitionId;
 use ringpost_common::id::{StreamKey, UserId};
 use ringpost_replication::{Offset, Position};
 
+use super::receipts::Receipt;
 use crate::model::{Key, Message, Number, Reactions, SortKey, Version, Versioned, size_of_row};
 
 /// Target size of a part, in bytes. It bounds how long saving or restoring one locks a shard.
@@ -31,6 +32,20 @@ pub struct SavedMessage {
 pub struct SavedRow {
     pub key: Key,
     pub state: Versioned,
+    /// Where a membership's read receipts end. If `None`, a reader's end with its count, and any
+    /// other member has none.
+    pub receipt: Option<Receipt>,
+}
+
+impl SavedRow {
+    /// Creates a row without a receipt.
+    pub fn new(key: Key, state: Versioned) -> Self {
+        Self {
+            key,
+            state,
+            receipt: None,
+        }
+    }
 }
 
 /// A portion of a stream in a backup.
@@ -56,7 +71,7 @@ impl SavedStream {
         Self {
             stream,
             messages: Vec::new(),
-            rows: vec![SavedRow { key, state }],
+            rows: vec![SavedRow::new(key, state)],
             is_archived: false,
         }
     }
@@ -67,7 +82,10 @@ impl SavedStream {
             .messages
             .iter()
             .map(|saved| ITEM_BYTES + saved.message.size() + saved.reactions.size());
-        ITEM_BYTES + self.stream.as_str().len() + messages.sum::<usize>() + self.row_bytes()
+        let receipts = self.rows.iter().filter_map(|row| row.receipt.as_ref());
+        let receipts = receipts.map(|it| it.name.sender().len() + it.name.id().len());
+        let items: usize = messages.chain(receipts).sum();
+        ITEM_BYTES + self.stream.as_str().len() + items + self.row_bytes()
     }
 
     pub(super) fn row_bytes(&self) -> usize {
