@@ -86,8 +86,8 @@ impl History {
         lines
     }
 
-    /// Returns a message, which may follow a silent one. An export does not say whether a silent
-    /// message has been read, so no read position may rest on one.
+    /// Returns a message, which may follow a silent one. An export does not say whether a new
+    /// member has skipped a silent message, so a room may not end with one.
     fn message(&mut self, room: usize, from: &'static str) -> Vec<Value> {
         let (name, id) = (format!("r{room}"), self.id("m"));
         let mut request = message(from, &name, &id, &id);
@@ -416,23 +416,6 @@ impl Variant {
         codes.filter(|code| !code.is_null()).collect()
     }
 
-    /// Returns the memberships whose read receipts end before their unread messages start.
-    fn partial_readers(&self) -> Vec<(String, &'static str)> {
-        let mut found = Vec::new();
-        for user in USERS {
-            let list = self.get(&format!("users/{user}/rooms"));
-            for entry in list["rooms"].as_array().unwrap() {
-                let room = entry["room"].as_str().unwrap();
-                let page = self.get(&format!("rooms/{room}/members"));
-                let mut members = page["members"].as_array().unwrap().iter();
-                let member = members.find(|member| member["user"] == user).unwrap();
-                let [marked, read] = [member, entry].map(|it| Position::of(&it["read"]).offset);
-                found.extend((1..read).contains(&marked).then(|| (room.to_owned(), user)));
-            }
-        }
-        found
-    }
-
     /// Returns the results of all reads by name, or a contradiction between them.
     fn answers(&self) -> Result<Value, String> {
         // The lists come first, because every other read activates its room.
@@ -653,10 +636,6 @@ pub fn check(database: Database, rounds: usize, steps: usize) {
 
         // An export cannot say that a member has read only the beginning of a message.
         for (room, user) in history.interrupted.drain(..) {
-            perform(&in_memory, &archived, &Action::Read(room, user, None));
-        }
-        // Nor can it say that a member has marked only some of the messages that it skipped.
-        for (room, user) in in_memory.partial_readers() {
             perform(&in_memory, &archived, &Action::Read(room, user, None));
         }
         let mut imported = start("200ms").expect("the database is installed");

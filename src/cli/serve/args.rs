@@ -310,7 +310,8 @@ pub struct BackupNode {
 /// Run this against any node. The cluster keeps serving clients during the backup. The file
 /// contains all inbox and room messages, acknowledgments, memberships and tombstones, including
 /// those in the archive, and is readable only by its owner. It is replaced atomically, so a failed
-/// backup leaves the previous one intact.
+/// backup leaves the previous one intact. A file that has another cluster's data, or that is more
+/// complete than the new backup, is replaced only with --replace.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -321,10 +322,14 @@ pub struct BackupArgs {
     #[command(flatten)]
     pub node: BackupNode,
 
-    /// Output file. Only a previous backup or an empty file is overwritten. Symbolic links are
-    /// followed
+    /// Output file. Symbolic links are followed
     #[arg(long, value_name = "FILE")]
     pub to: PathBuf,
+
+    /// Overwrite the file even if it is not a backup of this cluster, or has data that the new
+    /// backup may lack
+    #[arg(long)]
+    pub replace: bool,
 
     /// Save the available data even if absent nodes may hold the only replicas of some messages, or
     /// a restore is unfinished
@@ -339,9 +344,10 @@ pub struct BackupArgs {
 
 /// Restore a backup into an empty cluster.
 ///
-/// The cluster can have any size and name. The whole file is verified before anything is changed.
-/// If the restore is interrupted, run the same command again to resume it without creating
-/// duplicates. Keep clients and backends disconnected until it finishes.
+/// The cluster can have any size and name. Before anything is changed, the whole file is verified,
+/// and checked against the cluster's retention. If the restore is interrupted, run the same command
+/// again to resume it without creating duplicates. Keep clients and backends disconnected until it
+/// finishes.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -355,6 +361,11 @@ pub struct RestoreArgs {
     /// Backup file created by `ringpost backup`
     #[arg(long, value_name = "FILE")]
     pub from: PathBuf,
+
+    /// Restore even if the cluster's retention, or its lack of an archive, drops unread, archived
+    /// or conversation messages
+    #[arg(long)]
+    pub accept_loss: bool,
 }
 
 /// Import conversations from a JSON Lines file.
@@ -384,7 +395,8 @@ pub struct ImportArgs {
 
 /// Write conversations to standard output as JSON Lines.
 ///
-/// The cluster needs an archive, and keeps serving clients. `ringpost import` reads the output.
+/// The cluster needs an archive, and keeps serving clients. `ringpost import` reads the output. If
+/// that is a new file, it becomes readable only by its owner.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -399,7 +411,7 @@ pub struct ExportArgs {
     #[arg(long, value_name = "ROOM", value_parser = RoomName::new)]
     pub room: Option<RoomName>,
 
-    /// Export only the conversations that this user is a member of
+    /// Export only what this user can see of their conversations
     #[arg(long, value_name = "USER", value_parser = UserId::new, conflicts_with = "room")]
     pub user: Option<UserId>,
 }

@@ -11,20 +11,26 @@ use ringpost_chat::features::import::lines::{
 };
 use ringpost_chat::features::room_data::RoomData;
 use ringpost_chat::{
-    Data, Key, MembershipRecord, Number, SavedMessage, SavedRow, SavedStream, Value, Version, table,
+    Data, Key, MembershipRecord, Number, Receipt, SavedMessage, SavedRow, SavedStream, Value,
+    Version, table,
 };
 use ringpost_client::percent_encode;
+use ringpost_protocol::api::backup::Hidden;
 
 use super::file::Totals;
 use super::node::Node;
 use super::progress::Progress;
+use super::viewer::Viewer;
 use crate::cli::outcome::CommandResult;
+use crate::cli::output::{print_diagnostic, printable};
 use crate::cli::serve::args::ExportArgs;
 
+/// The first line of an export.
+const HEADER: &str = r#"{"type":"header","version":1}"#;
 /// Bounds the memory for [`Room::waiting`]. A longer run of silent messages counts as read.
 const WAITING_MAX: usize = 10_000;
 
-/// Exports all conversations, one room, or one user's conversations.
+/// Exports all conversations, one room, or what one user can see.
 pub async fn export(args: ExportArgs) -> CommandResult {
     let exported = run(&args).await;
     exported.map_err(|error| format!("{error}; the export is incomplete"))?;
@@ -33,15 +39,17 @@ pub async fn export(args: ExportArgs) -> CommandResult {
 
 async fn run(args: &ExportArgs) -> Result<(), String> {
     let mut node = Node::new(&args.node).map_err(|failure| failure.message)?;
-    let one_room = |room: &str| format!("export=true&room={}", percent_encode(room));
-    let queries = match (&args.room, &args.user) {
-        (Some(room), _) => vec![one_room(room.as_str())],
-        (_, Some(user)) => {
-            let rooms = rooms_of(&mut node, user).await?;
-            rooms.iter().map(|room| one_room(room)).collect()
-        }
-        (None, None) => vec!["export=true".to_owned()],
+    let rooms = match (&args.room, &args.user) {
+        (Some(room), _) => vec![Some(room.as_str().to_owned())],
+        (_, Some(user)) => rooms_of(&mut node, user)
+            .await?
+            .into_iter()
+            .map(Some)
+            .collect(),
+        (None, None) => vec![None],
     };
+    #[cfg(unix)]
+    make_output_private();
     let unwritable = |error: io::Error| format!("standard output cannot be written: {error}");
     let mut output = Output {
         to: BufWriter::new(io::stdout()),
@@ -50,26 +58,86 @@ async fn run(args: &ExportArgs) -> Result<(), String> {
     };
     let mut progress = Progress::new("exported");
     let mut totals = Totals::default();
-    for (done, query) in queries.iter().enumerate() {
+    for (done, room) in rooms.iter().enumerate() {
+        let query = query_of(room.as_deref(), args.user.as_ref());
+        let mut viewer = args.user.as_ref().map(Viewer::new);
         let mut after = None;
         loop {
-            let page = node.page(query, after.as_deref(), false).await;
-            let page = page.map_err(|error| error.to_string())?;
+            let page = node.page(&query, after.as_deref(), false).await;
+            let mut page = page.map_err(|error| error.to_string())?;
+            if let Some(viewer) = &mut viewer {
+                let hidden = page
+                    .hidden
+                    .ok_or("the node did not apply its access rules")?;
+                if after.is_none() {
+                    report_hidden(room.as_deref().unwrap_or_default(), hidden);
+                }
+                if hidden.room {
+                    break;
+                }
+                for saved in &mut page.block.0 {
+                    viewer.filter(saved, hidden);
+                }
+            }
             totals.count(&page.block);
             for saved in page.block.0 {
                 output.add(saved).map_err(unwritable)?;
             }
             (totals.bytes, totals.tombstones) = (output.bytes, 0);
-            progress.show((100 * done / queries.len()) as u64, totals);
+            progress.show((100 * done / rooms.len()) as u64, totals);
             let Some(next) = page.next else { break };
             after = Some(next);
         }
+        // Nothing of a room is written before its first visible message.
+        if viewer.is_some_and(|viewer| !viewer.is_member()) {
+            output.room = None;
+        }
+        output.end_room().map_err(unwritable)?;
     }
-    output.end_room().map_err(unwritable)?;
+    output.write(&[]).map_err(unwritable)?;
     output.to.flush().map_err(unwritable)?;
     totals.bytes = output.bytes;
     progress.show(100, totals);
     Ok(())
+}
+
+fn query_of(room: Option<&str>, user: Option<&UserId>) -> String {
+    let parameter = |name, value: Option<&str>| {
+        value.map_or_default(|value| format!("&{name}={}", percent_encode(value)))
+    };
+    let user = parameter("user", user.map(UserId::as_str));
+    format!("export=true{}{user}", parameter("room", room))
+}
+
+/// Says what the export of a room omits because of the access rules.
+fn report_hidden(room: &str, hidden: Hidden) {
+    let what = match (hidden.room, hidden.history, hidden.members) {
+        (true, ..) => "all",
+        (_, true, true) => "the messages and the other members",
+        (_, true, false) => "the messages",
+        (_, false, true) => "the other members",
+        (_, false, false) => return,
+    };
+    print_diagnostic(&printable(&format!(
+        "omitting {what} of {room}, which the access rules hide from the user"
+    )));
+}
+
+/// Gives a new file on standard output the mode of a backup. The shell has created it with one that
+/// usually lets every user read it. Some file systems have no modes, so errors are ignored.
+#[cfg(unix)]
+fn make_output_private() {
+    use std::fs::{File, Permissions};
+    use std::os::fd::AsFd as _;
+    use std::os::unix::fs::PermissionsExt as _;
+
+    if let Ok(file) = io::stdout().as_fd().try_clone_to_owned().map(File::from)
+        && file
+            .metadata()
+            .is_ok_and(|it| it.is_file() && it.len() == 0)
+    {
+        _ = file.set_permissions(Permissions::from_mode(0o600));
+    }
 }
 
 /// Returns the names of a user's rooms.
@@ -91,6 +159,13 @@ async fn rooms_of(node: &mut Node, user: &UserId) -> Result<BTreeSet<String>, St
     Ok(rooms)
 }
 
+#[derive(Debug)]
+struct Member {
+    user: UserId,
+    record: MembershipRecord,
+    receipt: Option<Receipt>,
+}
+
 /// The room that is being written. Its rows arrive before its messages.
 #[derive(Debug)]
 struct Room {
@@ -98,10 +173,12 @@ struct Room {
     /// The number of its last message, or `None` if it is not a conversation.
     last: Option<Number>,
     data: Data,
-    /// The members that have yet to be written. One with unread messages follows the last message
-    /// that it has read, because its timestamp alone may be ambiguous. So does one with hidden
-    /// history.
-    members: Vec<(UserId, MembershipRecord)>,
+    /// The members that wait for the last message that they have read. One with unread messages
+    /// must follow that message, because its timestamp alone may be ambiguous.
+    members: Vec<Member>,
+    /// The members that wait for a message with at least this version. Each must follow its
+    /// receipt and its hidden history.
+    due: BTreeMap<(Version, UserId), Member>,
     /// For each version before which history is hidden from a member, the one that will hide the
     /// same messages after an import. An import derives versions from timestamps, which are coarser
     /// and come from the clock of the sender's node.
@@ -148,8 +225,10 @@ impl<W: Write> Output<W> {
         self.write(&lines.unwrap_or_default())
     }
 
+    /// Writes lines, after the header if they are the first.
     fn write(&mut self, lines: &[String]) -> io::Result<()> {
-        for line in lines {
+        let header = (self.bytes == 0).then_some(HEADER);
+        for line in header.into_iter().chain(lines.iter().map(String::as_str)) {
             self.bytes += line.len() as u64 + 1;
             writeln!(self.to, "{line}")?;
         }
@@ -164,6 +243,7 @@ impl Room {
             last: None,
             data: Data::default(),
             members: Vec::new(),
+            due: BTreeMap::new(),
             boundaries: BTreeMap::new(),
             versions: Default::default(),
             last_ts: None,
@@ -171,10 +251,21 @@ impl Room {
         }
     }
 
-    fn add_row(&mut self, SavedRow { key, state }: SavedRow) {
+    fn add_row(
+        &mut self,
+        SavedRow {
+            key,
+            state,
+            receipt,
+        }: SavedRow,
+    ) {
         match (key, state.value) {
             (Key::Tally, Value::Tally(tally)) => self.last = Some(tally.number),
-            (Key::Member(user), Value::Member(member)) => self.add_member(user, member),
+            (Key::Member(user), Value::Member(record)) => self.add_member(Member {
+                user,
+                record,
+                receipt,
+            }),
             (key, value) if key == table::key_of::<RoomData>(&()) => {
                 self.data = table::decode::<RoomData>(&value).unwrap_or_default();
             }
@@ -182,12 +273,13 @@ impl Room {
         }
     }
 
-    fn add_member(&mut self, user: UserId, member: MembershipRecord) {
-        if member.hides_history {
-            let added = Version::at_ms(member.since.unix_ms());
-            self.boundaries.insert(member.since, added);
+    fn add_member(&mut self, member: Member) {
+        let since = member.record.since;
+        if member.record.hides_history {
+            let added = Version::at_ms(since.unix_ms());
+            self.boundaries.insert(since, added);
         }
-        self.members.push((user, member));
+        self.members.push(member);
     }
 
     fn add_message(&mut self, saved: SavedMessage, is_archived: bool, lines: &mut Vec<String>) {
@@ -232,25 +324,48 @@ impl Room {
 
     /// Adds the lines that must precede the message with this number.
     fn lines_before(&mut self, number: Number, lines: &mut Vec<String>) {
-        let (name, last) = (self.stream.as_str(), self.last.unwrap_or(0));
+        let last = self.last.unwrap_or(0);
         if self.last_ts.is_none() && self.last.is_some() {
-            lines.push(room_line(name, &self.data));
-            let caught_up = self
-                .members
-                .extract_if(.., |(_, it)| it.count >= last && !it.hides_history);
-            lines.extend(caught_up.map(|(user, member)| member_line(name, &user, &member, None)));
-            self.members
-                .sort_by_key(|(user, it)| Reverse((it.count, it.visible_from(), user.clone())));
+            lines.push(room_line(self.stream.as_str(), &self.data));
+            let is_caught_up = |Member {
+                                    record, receipt, ..
+                                }: &mut Member| {
+                record.count >= last && !record.hides_history && receipt.is_none()
+            };
+            let caught_up: Vec<_> = self.members.extract_if(.., is_caught_up).collect();
+            lines.extend(caught_up.into_iter().map(|member| self.line_of(member)));
+            self.members.sort_by_key(|it| Reverse(it.record.count));
         }
-        // A member also waits for its boundary to be placed.
-        let is_due = |(_, it): &mut (UserId, MembershipRecord)| {
-            it.count < number && it.visible_from() <= self.versions.0
-        };
-        while let Some((user, mut member)) = self.members.pop_if(is_due) {
-            let read = (member.count < last).then(|| self.last_ts.unwrap_or(0));
-            member.since = *self.boundaries.get(&member.since).unwrap_or(&member.since);
-            lines.push(member_line(name, &user, &member, read));
+        while let Some(member) = self.members.pop_if(|it| it.record.count.min(last) < number) {
+            let receipt = member.receipt.as_ref();
+            let after = receipt.map_or_default(|it| it.version.next());
+            let version = after.max(member.record.visible_from());
+            self.due.insert((version, member.user.clone()), member);
         }
+        while let Some(first) = self
+            .due
+            .first_entry()
+            .filter(|it| it.key().0 <= self.versions.0)
+        {
+            let member = first.remove();
+            lines.push(self.line_of(member));
+        }
+    }
+
+    /// Returns the line of a member that follows the messages written so far.
+    fn line_of(&self, member: Member) -> String {
+        let Member {
+            user,
+            mut record,
+            receipt,
+        } = member;
+        // A reader's receipt is its place in the file.
+        let has_later =
+            record.count < self.last.unwrap_or(0) || record.is_reader && receipt.is_some();
+        let read = has_later.then(|| self.last_ts.unwrap_or(0));
+        let receipt = receipt.filter(|_| !record.is_reader).map(|it| it.name);
+        record.since = *self.boundaries.get(&record.since).unwrap_or(&record.since);
+        member_line(self.stream.as_str(), &user, &record, read, receipt.as_ref())
     }
 }
 
@@ -275,7 +390,7 @@ mod tests {
     fn member(hides_history: bool, count: Number, messages: &[(u64, u64, Number)]) -> Json {
         let mut room = Room::new(StreamKey::Room(RoomName::new("r").unwrap()));
         room.last = Some(messages.last().map_or(0, |(.., number)| *number));
-        let member = MembershipRecord {
+        let record = MembershipRecord {
             permissions: Permissions::default(),
             hides_history,
             since: version(5500),
@@ -287,7 +402,11 @@ mod tests {
             notice: 0,
             details: MemberDetails::default().into(),
         };
-        room.add_member(UserId::new("bob").unwrap(), member);
+        room.add_member(Member {
+            user: UserId::new("bob").unwrap(),
+            record,
+            receipt: None,
+        });
 
         let mut lines = Vec::new();
         for &(ms, us, number) in messages {

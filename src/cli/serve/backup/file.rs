@@ -87,8 +87,8 @@ pub struct Writer<W> {
 }
 
 impl<W: Write> Writer<W> {
-    /// Writes the magic string and the header. `created_ms` is a Unix timestamp in milliseconds.
-    pub fn begin(mut to: W, id: u64, created_ms: u64) -> io::Result<Self> {
+    /// Writes the magic string and the header. Its `format` is set here.
+    pub fn begin(mut to: W, header: BackupHeader) -> io::Result<Self> {
         to.write_all(MAGIC)?;
         let mut writer = Self {
             to,
@@ -98,8 +98,7 @@ impl<W: Write> Writer<W> {
         writer.totals.bytes = MAGIC.len() as u64;
         writer.write(Kind::Header(BackupHeader {
             format: FORMAT,
-            id,
-            created_ms,
+            ..header
         }))?;
         Ok(writer)
     }
@@ -261,7 +260,7 @@ mod tests {
 
     fn written() -> Vec<u8> {
         let mut file = Vec::new();
-        let mut writer = Writer::begin(&mut file, 1, 2).unwrap();
+        let mut writer = Writer::begin(&mut file, BackupHeader::default()).unwrap();
         for block in blocks() {
             writer.add(block).unwrap();
         }
@@ -295,7 +294,7 @@ mod tests {
     #[test]
     fn reports_an_unsupported_format() {
         let mut file = MAGIC.to_vec();
-        let mut writer = Writer::begin(Vec::new(), 0, 0).unwrap();
+        let mut writer = Writer::begin(Vec::new(), BackupHeader::default()).unwrap();
         (writer.to, writer.checksum) = (Vec::new(), 0);
         let header = BackupHeader {
             format: 3,

@@ -7,9 +7,11 @@ mod export;
 mod file;
 mod import;
 mod node;
+mod previous;
 mod progress;
 mod restore;
 mod save;
+mod viewer;
 
 pub use self::export::export;
 pub use self::import::import;

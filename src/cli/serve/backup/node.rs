@@ -12,6 +12,7 @@ use ringpost_protocol::api::backup::{
 };
 use ringpost_protocol::wire::{Wire as _, WireError};
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::cli::address::explain;
@@ -40,6 +41,14 @@ enum AttemptError {
     Final(CallError),
 }
 
+/// The cluster that a node belongs to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Cluster {
+    /// 0 if the node has yet to join one.
+    pub id: u64,
+    pub has_archive: bool,
+}
+
 /// The node that a backup or restore sends its requests to.
 #[derive(Debug)]
 pub struct Node {
@@ -65,6 +74,27 @@ impl Node {
             retry_timeout: args.timeout,
             has_responded: false,
         })
+    }
+
+    /// Asks the node for its cluster.
+    pub async fn cluster(&mut self) -> Result<Cluster, CallError> {
+        #[derive(Deserialize)]
+        struct Status {
+            cluster_id: Option<String>,
+            archive: Option<IgnoredAny>,
+        }
+        let node = self.target.clone();
+        let decode_body = |body: &[u8]| {
+            let invalid = || invalid_response(&node, WireError::Invalid("cluster status"));
+            let status: Status = serde_json::from_slice(body).map_err(|_| invalid())?;
+            let id = u64::from_str_radix(status.cluster_id.as_deref().unwrap_or("0"), 16);
+            Ok(Cluster {
+                id: id.map_err(|_| invalid())?,
+                has_archive: status.archive.is_some(),
+            })
+        };
+        self.call("GET", "/v1/cluster", Bytes::new(), decode_body)
+            .await
     }
 
     /// Fetches the backup page that follows the cursor `after`. `query` selects the content.

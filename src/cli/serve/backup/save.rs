@@ -5,10 +5,14 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::UNIX_EPOCH;
 
-use super::file::{FileError, Reader, Writer};
-use super::node::Node;
+use ringpost_base::config::millis;
+use ringpost_protocol::wire::proto::BackupHeader;
+
+use super::file::Writer;
+use super::node::{CallError, Node};
+use super::previous::{self, Fate, Successor};
 use super::progress::{Progress, summary};
 use crate::cli::outcome::{CommandResult, Failure, rejected};
 use crate::cli::output::{print, print_diagnostic};
@@ -18,8 +22,8 @@ use crate::cli::signals::signals;
 /// Maximum number of symbolic links to follow. Matches the limit on Linux.
 const LINKS_MAX: usize = 40;
 
-/// Takes a backup. An existing backup at `--to` is only replaced by a finished one, and a backup
-/// that contains messages is never replaced by an empty one.
+/// Takes a backup. The file at `--to` is only replaced by a finished one, and only if
+/// [`previous::fate`] or `--replace` allows that.
 pub async fn backup(args: BackupArgs) -> CommandResult {
     let mut signals = signals();
     tokio::select! {
@@ -36,51 +40,71 @@ async fn save(args: &BackupArgs) -> CommandResult {
     let id = rand::random();
     let temp = TempFile::create(&args.to, id)
         .map_err(|error| rejected(format!("--to = {to}: {error}")))?;
-    let write_error = |error: io::Error| Failure::from(format!("{to} cannot be written: {error}"));
-    let now = SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .unwrap_or_default();
-    let created_ms = now.as_millis().try_into().unwrap_or_default();
-    let mut writer = Writer::begin(&temp.file, id, created_ms).map_err(write_error)?;
-    let mut progress = Progress::new("saved");
-    let mut after = None;
-    let mut may_lack = false;
-    let query = if args.without_archive {
-        "archive=false"
-    } else {
-        "archive=true"
+    let advice = "choose another file, or pass --replace";
+    if !args.replace {
+        previous::open(&temp.target)
+            .map_err(|why| rejected(format!("--to = {to}: {why}; {advice}")))?;
+    }
+    let check = |new: &Successor| {
+        if args.replace {
+            return Ok(Fate::Replaced);
+        }
+        previous::fate(&temp.target, new).map_err(|why| {
+            format!("{to} was kept, because {why}; no backup was written. Restore it, {advice}")
+        })
     };
+    let write_error = |error: io::Error| Failure::from(format!("{to} cannot be written: {error}"));
+    let call_error = |error: CallError| format!("{error}; no backup was written");
+
+    let query = format!("archive={}", !args.without_archive);
+    let created_ms = millis(UNIX_EPOCH.elapsed().unwrap_or_default());
+    let first = node.page(&query, None, args.allow_incomplete).await;
+    let mut page = first.map_err(call_error)?;
+    let cluster = node.cluster().await.map_err(call_error)?;
+    let mut new = Successor {
+        header: BackupHeader {
+            id,
+            created_ms,
+            cluster: Some(cluster.id),
+            has_archive: cluster.has_archive && !args.without_archive,
+            ..BackupHeader::default()
+        },
+        cluster_created_ms: page.cluster_created_ms,
+        restored: std::mem::take(&mut page.restored),
+        is_empty: page.next.is_none() && page.block.0.is_empty(),
+        may_lack: page.may_lack || page.is_restoring,
+    };
+    check(&new)?;
+
+    let mut writer = Writer::begin(&temp.file, new.header).map_err(write_error)?;
+    let mut progress = Progress::new("saved");
     loop {
-        let page = node
-            .page(query, after.as_deref(), args.allow_incomplete)
-            .await;
-        let page = page.map_err(|error| format!("{error}; no backup was written"))?;
-        may_lack |= page.may_lack || page.is_restoring;
+        new.may_lack |= page.may_lack || page.is_restoring;
         writer.add(page.block).map_err(write_error)?;
         progress.show(page.percent.into(), writer.totals);
-        let Some(next) = page.next else { break };
-        after = Some(next);
+        let Some(after) = page.next else { break };
+        let next = node.page(&query, Some(&after), args.allow_incomplete).await;
+        page = next.map_err(call_error)?;
     }
-    let totals = writer.finish(may_lack).map_err(write_error)?;
-    // The cluster may be empty because it lost everything, in which case the previous backup is the
-    // only remaining copy of the data.
-    if totals.blocks == 0 {
-        let read_error = |error| {
-            format!(
-                "the cluster is empty, and {to} cannot be checked: {error}; no backup was written"
-            )
-        };
-        let messages = messages_in(&temp.target).map_err(read_error)?;
-        if messages > 0 {
-            return Err(format!(
-                "the cluster is empty, but {to} contains {messages} messages; no backup was \
-                 written. Restore that file, or delete it if you want an empty backup"
-            )
-            .into());
-        }
+    let totals = writer.finish(new.may_lack).map_err(write_error)?;
+    temp.file.sync_all().map_err(write_error)?;
+    // A node that restarts without its data answers the remaining pages with nothing.
+    if node.cluster().await.map_err(call_error)? != cluster {
+        let changed = "the node has joined another cluster; no backup was written";
+        return Err(changed.to_owned().into());
+    }
+    // Check again, because the destination may have changed too.
+    new.is_empty = totals.blocks == 0;
+    if let Fate::SetAside(id) = check(&new)? {
+        let kept = temp.set_target_aside(id).map_err(write_error)?;
+        print_diagnostic(&format!(
+            "the previous backup does not name its cluster, so it was kept as {}; delete it if it \
+             is this cluster's",
+            kept.display()
+        ));
     }
     temp.publish().map_err(write_error)?;
-    if may_lack {
+    if new.may_lack {
         print_diagnostic(
             "the backup may be incomplete: some nodes are absent, or a restore is unfinished",
         );
@@ -89,47 +113,13 @@ async fn save(args: &BackupArgs) -> CommandResult {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Counts the messages in an existing backup. Returns 0 if the file is missing or unrestorable.
-fn messages_in(path: &Path) -> Result<u64, FileError> {
-    let count = || {
-        let mut reader = Reader::open(File::open(path)?)?;
-        while reader.next_block()?.is_some() {}
-        Ok(reader.totals.messages)
-    };
-    match count() {
-        Err(FileError::Io(error)) if error.kind() == io::ErrorKind::NotFound => Ok(0),
-        Err(
-            FileError::NotABackup
-            | FileError::Truncated(_)
-            | FileError::Damaged(_)
-            | FileError::Invalid(..),
-        ) => Ok(0),
-        result @ (Ok(_) | Err(FileError::Io(_) | FileError::Format(_))) => result,
-    }
-}
-
-/// Checks that `path` is safe to overwrite: it must be missing, empty, or a backup (even a damaged
-/// one).
-fn check_replaceable(path: &Path) -> io::Result<()> {
+/// Checks that `path` is missing or a regular file. Renaming would replace a device or a FIFO
+/// instead of writing to it.
+fn check_regular(path: &Path) -> io::Result<()> {
     match fs::metadata(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        Err(error) => Err(error),
-        // Renaming would replace a device or FIFO instead of writing to it.
         Ok(existing) if !existing.is_file() => Err(io::Error::other("it is not a regular file")),
-        Ok(existing) if existing.len() == 0 => Ok(()),
-        Ok(_) => match Reader::open(File::open(path)?) {
-            Err(FileError::NotABackup) => Err(io::Error::other(
-                "it exists and is not a backup; delete it or choose another name",
-            )),
-            Err(FileError::Io(error)) => Err(error),
-            Ok(_)
-            | Err(
-                FileError::Format(_)
-                | FileError::Truncated(_)
-                | FileError::Damaged(_)
-                | FileError::Invalid(..),
-            ) => Ok(()),
-        },
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => Ok(()),
     }
 }
 
@@ -159,7 +149,7 @@ struct TempFile {
 impl TempFile {
     /// Creates the file, readable only by its owner. `id` makes the name unique.
     fn create(target: &Path, id: u64) -> io::Result<Self> {
-        check_replaceable(target)?;
+        check_regular(target)?;
         let target = follow_links(target)?;
         let mut path = target.clone().into_os_string();
         path.push(format!(".{id:016x}.partial"));
@@ -173,11 +163,16 @@ impl TempFile {
         })
     }
 
-    /// Renames the file into place, syncing both its contents and its directory entry to disk.
+    /// Renames the backup at the destination after its ID, and returns the new path.
+    fn set_target_aside(&self, id: u64) -> io::Result<PathBuf> {
+        let path = self.target.with_added_extension(format!("{id:016x}"));
+        fs::rename(&self.target, &path)?;
+        Ok(path)
+    }
+
+    /// Renames the synced file into place, and syncs its directory entry.
     fn publish(self) -> io::Result<()> {
-        self.file.sync_all()?;
-        // Check again, because the destination may have changed during a long backup.
-        check_replaceable(&self.target)?;
+        check_regular(&self.target)?;
         fs::rename(&self.path, &self.target)?;
         match self.target.parent() {
             Some(directory) if cfg!(unix) => File::open(directory)?.sync_all(),

@@ -74,14 +74,17 @@ pub async fn run(args: DemoArgs) -> CommandResult {
     Ok(ExitCode::SUCCESS)
 }
 
-/// A directory that is deleted on drop.
+/// A directory that only this user can read, and that is deleted on drop.
 struct TempDirectory(PathBuf);
 
 impl TempDirectory {
     fn create() -> io::Result<Self> {
         let name = format!("ringpost-demo-{:016x}", rand::random::<u64>());
         let path = std::env::temp_dir().join(name);
-        fs::create_dir(&path)?;
+        let mut builder = fs::DirBuilder::new();
+        #[cfg(unix)]
+        std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
+        builder.create(&path)?;
         Ok(Self(path))
     }
 }

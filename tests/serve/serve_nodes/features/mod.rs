@@ -4,6 +4,7 @@
 // Clippy allows `unwrap` in test functions, but not in their helpers.
 #![allow(clippy::unwrap_used)]
 
+mod backups;
 mod chat;
 mod credentials;
 mod integrations;

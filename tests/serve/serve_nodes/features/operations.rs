@@ -12,7 +12,7 @@ use super::{session, write_file};
 
 /// Runs a command against `node`, and returns its output.
 #[track_caller]
-fn ringpost(node: &Node, args: &[&str]) -> String {
+pub(super) fn ringpost(node: &Node, args: &[&str]) -> String {
     let (output, has_succeeded) =
         run(&[args, &["--node", &format!("http://{}", node.admin)]].concat());
     assert!(has_succeeded, "{args:?}: {output}");

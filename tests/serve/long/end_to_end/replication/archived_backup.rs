@@ -968,10 +968,18 @@ fn an_export_can_be_imported_and_selects_a_room_or_a_user() {
     wait_passive(&old);
     assert_eq!(export(&old, &[]), exported);
     let ticket = export(&old, &["--room", "ticket"]);
-    assert!(ticket.lines().count() == 7 && exported.ends_with(&ticket));
-    assert_eq!(export(&old, &["--user", "cy"]), ticket);
-    assert_eq!(export(&old, &["--user", "ann"]), exported);
-    assert_eq!(export(&old, &["--room", "missing"]), "");
+    let (header, lines) = ticket.split_at(ticket.find('\n').expect("a line") + 1);
+    assert!(lines.lines().count() == 7 && exported.ends_with(lines));
+    assert_eq!(export(&old, &["--room", "missing"]), header);
+    let messages = |export: &str| -> Vec<String> {
+        let lines = export
+            .lines()
+            .filter(|line| line.contains(r#""type":"message""#));
+        lines.map(str::to_owned).collect()
+    };
+    for (user, all) in [("cy", &ticket), ("ann", &exported)] {
+        assert_eq!(messages(&export(&old, &["--user", user])), messages(all));
+    }
 
     let new = start(2, &[]);
     import(&new, &exported).succeeded();
@@ -1002,7 +1010,13 @@ fn a_backup_moves_sqlite_to_postgres_and_fails_without_the_database() {
     let args = ["backup", "--timeout", "5s", "--to", text(&file)];
     ringpost(&new.nodes[0], &args).failed_with("the archive cannot be used");
     assert!(fs::read(&file).expect("the file exists") == intact);
-    let args = ["backup", "--without-archive", "--to", text(&file)];
+    let args = [
+        "backup",
+        "--without-archive",
+        "--replace",
+        "--to",
+        text(&file),
+    ];
     ringpost(&new.nodes[0], &args).succeeded();
 }
 

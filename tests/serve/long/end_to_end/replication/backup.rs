@@ -327,6 +327,30 @@ fn a_0_2_0_backup_restores_acks_members_changes_and_removals() {
 }
 
 #[test]
+fn the_first_backup_after_an_upgrade_keeps_the_previous_file_under_another_name() {
+    let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/0.2.0.backup");
+    let previous = fs::read(fixture).expect("the fixture exists");
+    // The cluster must be older than the fixture.
+    let created_at = UNIX_EPOCH + Duration::from_secs(1_798_000_000);
+    let Some(clock) = LateClock::new(created_at.elapsed().unwrap_or_default()) else {
+        return;
+    };
+    let mut cluster = Cluster::reserve(1);
+    cluster.nodes[0].clock = Some(clock);
+    let cluster = cluster.started();
+    send(&cluster.nodes[0], "ann", &[json!({"user": "bob"})], 1, 1);
+    let dir = BackupDir::new();
+    fs::write(dir.file(), &previous).expect("the directory is writable");
+    for _ in 0..2 {
+        backup(&cluster.nodes[0], &dir.file()).succeeded();
+    }
+    let files = fs::read_dir(&dir.0).expect("a directory").flatten();
+    let others = files.map(|it| it.path()).filter(|it| *it != dir.file());
+    let kept: Vec<_> = others.flat_map(fs::read).collect();
+    assert!(kept == [previous]);
+}
+
+#[test]
 fn a_corrupt_file_or_a_nonempty_cluster_fails_without_changes() {
     let dir = BackupDir::new();
     let old = Cluster::of(1, &[]);
@@ -384,6 +408,7 @@ fn a_backup_only_overwrites_backups_or_empty_files_and_follows_symlinks() {
     for (name, needle) in [
         ("notes", "is not a backup"),
         ("to-notes", "is not a backup"),
+        ("cut-off", "--replace"),
         ("directory", "not a regular file"),
         ("fifo", "not a regular file"),
         ("loop", "symbolic links"),
@@ -406,12 +431,14 @@ fn a_backup_only_overwrites_backups_or_empty_files_and_follows_symlinks() {
         ("latest", "directory/new"),
         ("latest", "directory/new"),
         ("empty", "empty"),
-        ("cut-off", "cut-off"),
     ] {
         let before = fs::read(path(written)).ok();
         backup(node, &path(name)).succeeded();
         assert_ne!(Some(read(written)), before, "{name}");
     }
+    run(command("backup", node, &path("cut-off")).arg("--replace")).succeeded();
+    let fifo = run(command("backup", node, &path("fifo")).arg("--replace"));
+    assert_eq!(fifo.code, Some(2), "{fifo:?}");
     assert!(links.iter().all(|(link, _)| path(link).is_symlink()));
 }
 
@@ -438,6 +465,8 @@ fn a_backup_survives_an_owner_crash_but_fails_without_a_quorum() {
     old.nodes[2].signal(Signal::Kill);
     let mut alone = command("backup", &old.nodes[0], &dir.file());
     run(alone.args(["--timeout", "8s"])).failed_with("no backup was written");
+    let mut partial = command("backup", &old.nodes[0], &dir.file());
+    run(partial.arg("--allow-incomplete")).failed_with("it is complete");
     assert!(fs::read(dir.file()).expect("the file exists") == good);
     assert_eq!(fs::read_dir(&dir.0).expect("a directory").count(), 1);
     let mut rest = command("backup", &old.nodes[0], &old.directory.join("rest"));
@@ -605,7 +634,11 @@ fn a_block_is_rejected_for_invalid_json_or_without_a_quorum() {
             rows,
             is_archived: false,
         }]);
-        RestoreStep::Block { number: 0, block }
+        RestoreStep::Block {
+            number: 0,
+            block,
+            accepts_loss: false,
+        }
     };
     let admin = cluster.nodes[0].admin;
     let expect = |step, status, needle: &str| {
