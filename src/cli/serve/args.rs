@@ -370,16 +370,19 @@ pub struct RestoreArgs {
 
 /// Import conversations from a JSON Lines file.
 ///
-/// The cluster needs an archive, and keeps serving clients. Messages keep their IDs, timestamps and
-/// order, trigger no webhook, and count as read unless a member line has a read position. The whole
-/// file is checked before anything is changed. Running the command again completes an interrupted
-/// import, and a longer version of the file appends to rooms that nobody else has written to.
+/// The cluster needs an archive, and keeps serving clients. Messages keep their IDs and timestamps,
+/// trigger no webhook, and count as read unless a member line has a read position. A room that is
+/// out of order is sorted by time. The whole file is checked against the cluster before anything is
+/// changed, which needs space for a copy in TMPDIR. Running the command again completes an
+/// interrupted import, and a longer version of the file appends to rooms that nobody else has
+/// written to.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   ringpost import --node http://127.0.0.1:7201 tickets.jsonl
+  gunzip -c tickets.jsonl.gz | ringpost import --node http://127.0.0.1:7201 -
 
-Exit codes: 0 on success, 1 if a line is invalid or was ignored, or if the import is incomplete.")]
+Exit codes: 0 on success, 1 if a line is invalid or rejected, or if the import is incomplete.")]
 pub struct ImportArgs {
     #[command(flatten)]
     pub node: BackupNode,
@@ -388,7 +391,12 @@ pub struct ImportArgs {
     #[arg(long)]
     pub replace: bool,
 
-    /// File with one room, member or message per line, as written by `ringpost export`
+    /// Leave out the rooms in which the cluster rejects a line, instead of importing nothing
+    #[arg(long)]
+    pub skip_rejected: bool,
+
+    /// File with one room, member or message per line, as written by `ringpost export`, or - for
+    /// standard input
     #[arg(value_name = "FILE")]
     pub file: PathBuf,
 }

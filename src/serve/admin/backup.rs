@@ -23,7 +23,7 @@ use ringpost_archive::ownership::Standing;
 use ringpost_archive::store::PartitionStatus;
 use ringpost_archive::{Archive, ArchiveError};
 use ringpost_chat::features::backup::extent::{Extent, Loss};
-use ringpost_chat::features::import::{ImportRooms, Portion};
+use ringpost_chat::features::import::{CheckRooms, ImportRooms, Portion};
 use ringpost_chat::{
     Bookmark, Content, Cursor, Key, Message, Part, RestorePart, SAVED_BYTES, SavedRow, SavedStream,
     Section, Skipped, Value, Version, Versioned,
@@ -31,7 +31,7 @@ use ringpost_chat::{
 use ringpost_cluster::ring::PartitionId;
 use ringpost_common::error::{ErrorCode, Outcome};
 use ringpost_common::id::{RoomName, StreamKey};
-use ringpost_common::rpc::{self, Payload};
+use ringpost_common::rpc::{self, Payload, Rpc};
 use ringpost_engine::router::Router;
 use ringpost_engine::service::{NotReady, Readiness};
 use ringpost_protocol::api::Fault;
@@ -88,7 +88,9 @@ pub enum BackupError {
     #[error("the archive cannot be used: {0}")]
     Archive(String),
     /// The block may be partially imported. A retry may succeed.
-    #[error("the owner of the room {0} is busy, or cannot write it to the archive; see its log")]
+    #[error(
+        "the owner of the room {0} is busy, runs an older release, or cannot write it to the archive; see its log"
+    )]
     NotImported(RoomName),
     #[error("import and export need an archive; start the nodes with --archive")]
     NoArchive,
@@ -436,10 +438,11 @@ impl BackupService {
     pub async fn restore(&self, request: RestoreRequest) -> Result<RestoreReply, BackupError> {
         let RestoreRequest { backup, step } = request;
         match &step {
-            RestoreStep::Import(portions) => return self.import(portions).await,
             RestoreStep::Check(extents) => {
                 return self.check_kept(extents).map(|()| RestoreReply::default());
             }
+            RestoreStep::Import(portions) => return self.import(portions, ImportRooms).await,
+            RestoreStep::CheckImport(portions) => return self.import(portions, CheckRooms).await,
             _ => {}
         }
         let progress = self.progress(backup).await?;
@@ -611,7 +614,11 @@ impl BackupService {
     }
 
     /// Sends portions to their rooms' owners, retrying until the request timeout.
-    async fn import(&self, portions: &[Portion]) -> Result<RestoreReply, BackupError> {
+    async fn import<R: Rpc<Reply = <ImportRooms as Rpc>::Reply>>(
+        &self,
+        portions: &[Portion],
+        request: fn(Vec<Portion>) -> R,
+    ) -> Result<RestoreReply, BackupError> {
         let deadline = self.router.deadline();
         let mut results = vec![Err(Outcome::Unknown); portions.len()];
         loop {
@@ -627,8 +634,7 @@ impl BackupService {
             let calls = by_owner.iter().map(|(owner, indexes)| {
                 let own = indexes.iter().map(|index| portions[*index].clone());
                 let deadline = self.router.now() + IMPORT_TIMEOUT;
-                self.router
-                    .call(owner, ImportRooms(own.collect()), deadline)
+                self.router.call(owner, request(own.collect()), deadline)
             });
             for (indexes, reply) in by_owner.values().zip(join_all(calls).await) {
                 for (index, result) in indexes.iter().zip(reply.unwrap_or_default()) {

@@ -21,11 +21,17 @@ use super::reader::LOADED_ROOMS;
 use super::shared::{ImportWrite, Shared};
 use super::store::{ArchiveError, ArchiveResult, LoadQuery};
 
-/// Imports portions in one transaction, and returns the result of each.
+/// Imports portions in one transaction, and returns the result of each. A check only predicts them.
 pub(super) async fn import(
     shared: &Shared,
-    portions: Vec<Portion>,
+    mut portions: Vec<Portion>,
+    is_check: bool,
 ) -> Vec<Result<Imported, Outcome>> {
+    if !is_check {
+        for portion in &mut portions {
+            portion.pending = None;
+        }
+    }
     // With one import at a time, any reservation that it finds has been abandoned.
     let _turn = shared.importing.lock().await;
     let mut importer = Importer {
@@ -33,7 +39,7 @@ pub(super) async fn import(
         results: vec![Err(Outcome::Busy); portions.len()],
     };
     if shared.is_available()
-        && let Err(error) = importer.run(portions).await
+        && let Err(error) = importer.run(portions, is_check).await
         && error != ArchiveError::Mismatch
     {
         shared.report(&error);
@@ -50,7 +56,7 @@ struct Importer<'a> {
 }
 
 impl Importer<'_> {
-    async fn run(&mut self, portions: Vec<Portion>) -> ArchiveResult<()> {
+    async fn run(&mut self, portions: Vec<Portion>, is_check: bool) -> ArchiveResult<()> {
         let begun = self.begin(portions).await;
         let mut abandoned = ImportWrite::default();
         for (_, (portion, ticket)) in begun.iter().filter(|(_, (_, it))| it.is_reserved()) {
@@ -60,6 +66,13 @@ impl Importer<'_> {
         self.write(abandoned).await?;
 
         let mut plans = self.plan(begun).await?;
+        if is_check {
+            let dedupe_ms = self.shared.router().config.streams.ids_ms;
+            for (index, plan) in plans {
+                self.results[index] = Ok(plan.into_checked(dedupe_ms));
+            }
+            return Ok(());
+        }
         for (index, plan) in plans.extract_if(.., |(_, plan)| !plan.writes()) {
             self.results[index] = Ok(plan.reply);
         }

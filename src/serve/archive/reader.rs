@@ -269,8 +269,12 @@ impl<'a> Reader<'a> {
                 let result = self.activate(wanted).await;
                 self.shared.port.end_activation(&room, result);
             }
-            ArchiveRequest::Import { portions, reply_to } => {
-                let results = importer::import(self.shared, portions).await;
+            ArchiveRequest::Import {
+                portions,
+                is_check,
+                reply_to,
+            } => {
+                let results = importer::import(self.shared, portions, is_check).await;
                 router.resume(reply_to, Response::of::<ImportRooms>(Ok(results)));
             }
             ArchiveRequest::GiveUp(reply_to) => {

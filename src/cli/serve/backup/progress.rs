@@ -57,7 +57,7 @@ pub fn summary(totals: Totals) -> String {
     format!("{messages},{members}{tombstones} {}", format_size(bytes))
 }
 
-fn pluralize(count: u64, noun: &str) -> String {
+pub fn pluralize(count: u64, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 

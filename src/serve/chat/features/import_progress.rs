@@ -4,7 +4,7 @@ use ringpost_common::id::StreamKey;
 use ringpost_replication::Offset;
 use serde::{Deserialize, Serialize};
 
-use crate::model::{ArchivedRoom, Scope, Table, Version, table};
+use crate::model::{ArchivedRoom, MembershipRecord, Scope, Table, Version, table};
 use crate::state::Replica;
 
 /// The [`Stub::top`](crate::Stub::top) of a room that an import may be writing to the database. It
@@ -18,6 +18,15 @@ pub(super) struct Progress {
     pub digest: u64,
     /// Whether the room's last line has been imported. The archive's queries look for this name.
     pub is_complete: bool,
+    /// The version of the last import before someone added a member in another way, if a later
+    /// import has followed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub joined_after: Option<Version>,
+}
+
+/// Returns whether a membership of this version began after an import, and not through one.
+pub(super) fn has_joined(member: &MembershipRecord, version: Version, imported: Version) -> bool {
+    imported < member.since && member.since <= version
 }
 
 impl Table for Progress {

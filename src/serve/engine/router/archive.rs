@@ -59,6 +59,8 @@ pub enum ArchiveRequest {
     /// [`ImportRooms`](ringpost_chat::features::import::ImportRooms).
     Import {
         portions: Vec<Portion>,
+        /// Whether to write nothing.
+        is_check: bool,
         reply_to: Continuation,
     },
     /// Makes a room active. It must end with

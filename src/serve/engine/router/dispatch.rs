@@ -36,7 +36,7 @@ use arc_swap::Guard;
 use ringpost_base::config::millis;
 use ringpost_base::id::{Generation, NodeId, Quoted};
 use ringpost_base::util::lock::locked;
-use ringpost_chat::features::import::ImportRooms;
+use ringpost_chat::features::import::{CheckRooms, ImportRooms};
 use ringpost_chat::features::member_check::MemberGrant;
 use ringpost_chat::features::{feed, room_index};
 use ringpost_chat::{
@@ -1558,13 +1558,24 @@ impl Router {
                 }
                 Err(error) => Err(error),
             },
-            ImportRooms::NAME => match (call.decode(), self.reserve_archive()) {
-                (Ok(ImportRooms(portions)), Some(permit)) => {
-                    let reply_to = then;
-                    return permit.send(ArchiveRequest::Import { portions, reply_to });
+            name @ (ImportRooms::NAME | CheckRooms::NAME) => {
+                let is_check = name == CheckRooms::NAME;
+                let portions = if is_check {
+                    call.decode().map(|CheckRooms(portions)| portions)
+                } else {
+                    call.decode().map(|ImportRooms(portions)| portions)
+                };
+                match (portions, self.reserve_archive()) {
+                    (Ok(portions), Some(permit)) => {
+                        return permit.send(ArchiveRequest::Import {
+                            portions,
+                            is_check,
+                            reply_to: then,
+                        });
+                    }
+                    (result, _) => result.map(|_| Outcome::Busy.into()),
                 }
-                (result, _) => result.map(|_| Outcome::Busy.into()),
-            },
+            }
             RemoveMessages::NAME => match call.decode() {
                 Ok(request) => return self.remove_messages(request, then.into_reply_to()),
                 Err(error) => Err(error),

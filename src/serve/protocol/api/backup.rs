@@ -73,6 +73,8 @@ pub enum RestoreStep {
     /// Imports conversations into a cluster that need not be empty. It is independent of all other
     /// steps.
     Import(Vec<Portion>),
+    /// Replies like [`Self::Import`], but writes nothing.
+    CheckImport(Vec<Portion>),
 }
 
 /// The response to a [`RestoreRequest`].

@@ -1,6 +1,6 @@
 //! The list of RPCs, which lets tests and the fuzzer cover each of them.
 
-use ringpost_chat::features::import::ImportRooms;
+use ringpost_chat::features::import::{CheckRooms, ImportRooms};
 use ringpost_common::rpc::RpcType;
 
 use super::MemoryPressure;
@@ -18,6 +18,7 @@ use crate::inspect::Inspection;
 pub const RPCS: &[RpcType] = &[
     RpcType::of::<Announcement>(),
     RpcType::of::<CheckOnline>(),
+    RpcType::of::<CheckRooms>(),
     RpcType::of::<Compact>(),
     RpcType::of::<Evict>(),
     RpcType::of::<GetNodeReport>(),

@@ -337,6 +337,9 @@ impl Wire for RestoreRequest {
             RestoreStep::Import(portions) => Step::Import(restore_request::Import {
                 portions: portions.into_proto(),
             }),
+            RestoreStep::CheckImport(portions) => Step::CheckImport(restore_request::Import {
+                portions: portions.into_proto(),
+            }),
         };
         proto::RestoreRequest {
             backup: self.backup,
@@ -358,6 +361,7 @@ impl Wire for RestoreRequest {
                 blocks: number(blocks)?,
             },
             Step::Import(import) => RestoreStep::Import(Wire::from_proto(import.portions)?),
+            Step::CheckImport(it) => RestoreStep::CheckImport(Wire::from_proto(it.portions)?),
         };
         let backup = proto.backup;
         Ok(Self { backup, step })
@@ -394,6 +398,7 @@ impl Wire for Portion {
             digest: self.digest,
             is_last: self.is_last,
             replaces: self.replaces,
+            pending: self.pending,
         }
     }
 
@@ -404,6 +409,7 @@ impl Wire for Portion {
             digest: proto.digest,
             is_last: proto.is_last,
             replaces: proto.replaces,
+            pending: proto.pending,
         })
     }
 }
@@ -417,15 +423,21 @@ impl Wire for Imported {
             ignored: self.ignored.into_iter().map(line).collect(),
             expired: self.expired,
             digest: self.digest,
+            skipped: self.skipped.into_iter().map(line).collect(),
+            pending: self.pending,
+            dedupe_ms: self.dedupe_ms,
         }
     }
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
-        let ignored = proto.ignored.into_iter();
+        let line = |line: imported::Line| (line.index, line.reason);
         Ok(Self {
-            ignored: ignored.map(|line| (line.index, line.reason)).collect(),
+            ignored: proto.ignored.into_iter().map(line).collect(),
             expired: proto.expired,
             digest: proto.digest,
+            skipped: proto.skipped.into_iter().map(line).collect(),
+            pending: proto.pending,
+            dedupe_ms: proto.dedupe_ms,
         })
     }
 }

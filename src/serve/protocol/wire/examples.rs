@@ -6,7 +6,7 @@ mod feed;
 pub mod map;
 
 use ringpost_base::id::NodeId;
-use ringpost_chat::features::import::{ImportRooms, Imported, Portion};
+use ringpost_chat::features::import::{CheckRooms, ImportRooms, Imported, Portion};
 use ringpost_chat::features::room_data::RoomData;
 use ringpost_chat::{
     AgePoint, Alerts, Bookmark, ChangeKind, Chunk, Compacted, Content, Count, Cursor, Data, Entry,
@@ -227,6 +227,11 @@ fn backups() -> Vec<(&'static str, Request)> {
         digest: u64::MAX,
         is_last: true,
         replaces: false,
+        pending: None,
+    };
+    let checked = Portion {
+        pending: Some(300),
+        ..portion.clone()
     };
     vec![
         ("save", save(Bookmark::Start)),
@@ -237,6 +242,7 @@ fn backups() -> Vec<(&'static str, Request)> {
         ("save entries", save(Bookmark::Rows(entry))),
         ("restore", restore(saved_stream())),
         ("import", Request::call(ImportRooms(vec![portion]))),
+        ("check import", Request::call(CheckRooms(vec![checked]))),
     ]
 }
 
@@ -255,6 +261,7 @@ fn backup_replies() -> [(&'static str, ReplyBody); 3] {
         ignored: vec![(300, "why".to_owned())],
         expired: 2,
         digest: u64::MAX,
+        ..Imported::default()
     };
     [
         ("saved", ReplyBody::Saved(Box::new(part))),

@@ -7,6 +7,7 @@
 mod backups;
 mod chat;
 mod credentials;
+mod import;
 mod integrations;
 mod operations;
 mod security;

@@ -20,7 +20,7 @@ use super::plan::Plan;
 use super::reservation::Reservation;
 use crate::context::Context;
 use crate::features::backup::SavedMessage;
-use crate::features::import_progress::Progress;
+use crate::features::import_progress::{Progress, has_joined};
 use crate::features::room_data::RoomData;
 use crate::features::{
     TRIGGERS, activation, events, passivation, read_positions, tally, unread_counts,
@@ -105,10 +105,11 @@ pub fn build(
         .flat_map(|stream| stream.after(loaded));
     let mut records = std::mem::take(&mut plan.repeated);
     records.extend(entries.map(|entry| events::record_of(replica, room, entry, Offset::MAX)));
+    let progress = plan.progress.unwrap_or_default();
     if tally::last_offset(replica, room) > loaded {
-        tx.append_all(mark_read_operations(tx.replica(), room));
+        tx.append_all(mark_read_operations(tx.replica(), room, progress));
     }
-    put::<Progress>(tx, room, plan.progress.unwrap_or_default());
+    put::<Progress>(tx, room, progress);
     tx.append_all(passivation::trim_operation(
         tx.replica(),
         room,
@@ -226,11 +227,16 @@ fn advanced(
 }
 
 /// Returns the operations that update a room's members after messages were imported.
-fn mark_read_operations(replica: &Replica, room: &StreamKey) -> Vec<Operation> {
+fn mark_read_operations(replica: &Replica, room: &StreamKey, progress: Progress) -> Vec<Operation> {
     let rows = replica.rows().of(room, Some(&Key::Members));
     let update = |(key, state, _): (&Key, &Versioned, Offset)| {
-        let (member, version) = record(Some(state), replica.rows().erased(room))?;
-        let member = advanced(replica, room, member, read_through(member, version));
+        let (before, version) = record(Some(state), replica.rows().erased(room))?;
+        let mut member = advanced(replica, room, before, read_through(before, version));
+        let joined_after = progress.joined_after;
+        if joined_after.is_some_and(|imported| has_joined(before, version, imported)) {
+            // Messages from before it joined are not unread, but it has not marked them either.
+            member = member.with_marked(before.marked_through());
+        }
         let state = Versioned::member(member, version);
         Some(Operation::put(room, key.clone(), state))
     };

@@ -3,6 +3,7 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
+use std::num::NonZeroU64;
 
 use ringpost_common::config::DEFAULT_MESSAGE_BYTES_MAX;
 use ringpost_common::error::MessageState;
@@ -11,13 +12,16 @@ use ringpost_replication::Offset;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 
+use super::fields::Fields;
 use crate::features::backup::SavedMessage;
 use crate::model::{
-    Alerts, Data, MEMBER_DATA_BYTES_MAX, MemberDetails, MembershipRecord, Mentions, MessageFields,
-    MessageName, Meta, Permissions, Prefs, ROOM_DATA_BYTES_MAX, Reactions, Version, can_grow,
-    check_body_limits,
+    Alerts, Data, MEMBER_DATA_BYTES_MAX, MESSAGE_ID_BYTES_MAX, MemberDetails, MembershipRecord,
+    Mentions, MessageFields, MessageName, Meta, Permissions, Prefs, ROOM_DATA_BYTES_MAX, Reactions,
+    Version, check_body_limits,
 };
 
+/// The latest version of the format, which an export states in its header.
+const FORMAT_VERSION: u64 = 1;
 /// How far a timestamp may be ahead of the clock, to allow for skew.
 const FUTURE_MS_MAX: u64 = 60_000;
 /// An earlier timestamp would be before 1974, and is probably in seconds.
@@ -32,9 +36,20 @@ pub enum Item {
     Member(Member),
     Message {
         saved: SavedMessage,
-        /// Whether the body may have the size of an open message.
+        /// Whether the body may have the size of an open message, whatever its shape.
         is_large: bool,
     },
+}
+
+impl Item {
+    /// Returns what tells a line from the others of its room.
+    pub fn name(&self) -> String {
+        match self {
+            Self::Room(_) => String::new(),
+            Self::Member(member) => member.user.to_string(),
+            Self::Message { saved, .. } => [saved.message.from(), saved.message.id()].join("\n"),
+        }
+    }
 }
 
 /// The content of a member's line.
@@ -80,7 +95,8 @@ struct MemberLine<'a> {
     r#type: Kind,
     room: Cow<'a, str>,
     user: Cow<'a, str>,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    /// 0.5.0 called this `rights`.
+    #[serde(alias = "rights", skip_serializing_if = "Option::is_none")]
     permissions: Option<Permissions>,
     #[serde(skip_serializing_if = "Option::is_none")]
     read: Option<u64>,
@@ -153,25 +169,52 @@ pub fn imported_version(sent: Version, previous: Version) -> Version {
 
 // ---- Reading ------------------------------------------------------------------------------------
 
-/// Parses a line. `now_ms` is the time in ms since the Unix epoch. An error says what is wrong.
+/// Parses a room's line. `now_ms` is the time in ms since the Unix epoch.
+///
+/// # Errors
+///
+/// Says what is wrong, and names the field.
 pub fn parse(line: &str, now_ms: u64) -> Result<(RoomName, Item), String> {
+    let mut fields = Fields::split(line.trim_start_matches('\u{feff}'))?;
+    fields.respell()?;
+    read(&fields, now_ms)
+}
+
+/// Returns whether a line is a header. Fails if it is that of an unknown version.
+pub(super) fn is_header(fields: &Fields<'_>) -> Result<bool, String> {
+    #[derive(Deserialize)]
+    struct Header {
+        version: NonZeroU64,
+    }
+    if fields.get("type") != Some(r#""header""#) {
+        return Ok(false);
+    }
+    match fields.to::<Header>()?.version.get() {
+        ..=FORMAT_VERSION => Ok(true),
+        version => Err(format!(
+            "the export has format version {version}, but this release reads only up to \
+             {FORMAT_VERSION}; upgrade Ringpost to import it"
+        )),
+    }
+}
+
+pub(super) fn read(fields: &Fields<'_>, now_ms: u64) -> Result<(RoomName, Item), String> {
     // A tagged enum could not borrow the raw values.
     #[derive(Deserialize)]
     struct Head {
         r#type: Kind,
         room: String,
     }
-    let line = line.trim_start_matches('\u{feff}');
-    let head: Head = from_json(line)?;
+    let head: Head = fields.to()?;
     let room = RoomName::new(&head.room).map_err(|error| format!("invalid `room`: {error}"))?;
     let item = match head.r#type {
         Kind::Room => {
-            let RoomLine { data, .. } = from_json(line)?;
+            let RoomLine { data, .. } = fields.to()?;
             Item::Room(parse_data(data, ROOM_DATA_BYTES_MAX)?)
         }
-        Kind::Member => Item::Member(from_json::<MemberLine<'_>>(line)?.member(now_ms)?),
+        Kind::Member => Item::Member(fields.to::<MemberLine<'_>>()?.member(now_ms)?),
         Kind::Message => {
-            let line: MessageLine<'_> = from_json(line)?;
+            let line: MessageLine<'_> = fields.to()?;
             Item::Message {
                 saved: line.message(now_ms)?,
                 is_large: line.large,
@@ -179,12 +222,6 @@ pub fn parse(line: &str, now_ms: u64) -> Result<(RoomName, Item), String> {
         }
     };
     Ok((room, item))
-}
-
-fn from_json<'a, T: Deserialize<'a>>(line: &'a str) -> Result<T, String> {
-    // serde's line number is always 1, which would contradict the caller's.
-    let describe = |error: serde_json::Error| error.to_string().replace(" line 1 ", " ");
-    serde_json::from_str(line).map_err(describe)
 }
 
 fn within_limits<'a>(name: &str, json: &'a RawValue) -> Result<&'a str, String> {
@@ -294,9 +331,12 @@ impl MessageLine<'_> {
             notify: false,
             is_from_backend: true,
         };
-        let mut message = fields
-            .validate()
-            .map_err(|what| format!("invalid {what}"))?;
+        let mut message = fields.validate().map_err(|what| match what {
+            "sender" => "invalid `from`: it is not a user ID".to_owned(),
+            "message id" => format!("`id` must have 1 to {MESSAGE_ID_BYTES_MAX} bytes"),
+            "mentions" => "invalid `mentions`".to_owned(),
+            _ => "`tags` is too long".to_owned(),
+        })?;
         let mut reactions = Reactions::default();
         if message.is_deleted() {
             message = message.deleted();
@@ -388,7 +428,7 @@ pub fn message_line(room: &str, saved: &SavedMessage) -> String {
         body: raw(body),
         state: meta.state.map(|state| state.as_str().into()),
         silent: meta.is_silent,
-        large: message.content_len() > DEFAULT_MESSAGE_BYTES_MAX && can_grow(body),
+        large: message.content_len() > DEFAULT_MESSAGE_BYTES_MAX,
         mentions: mentions.map(Cow::from).collect(),
         tags: serde_json::from_str(meta.tags).unwrap_or_default(),
         reactions: (!reactions.is_empty()).then(|| raw(&reactions)),
@@ -411,10 +451,48 @@ mod tests {
     }
 
     #[test]
+    fn numbers_and_nulls_of_a_table_mean_the_same_as_the_proper_types() {
+        let proper = r#"{"type":"message","room":"-17","from":"42","id":"1234567890123456789012","ts":1550000000123,"body":null,"silent":true,"mentions":["43"],"reactions":{"+1":{"count":1,"users":["44"]}}}"#;
+        for ts in [
+            "1550000000123.0",
+            "1550000000123.9",
+            "1.550000000123e12",
+            r#""1550000000123""#,
+            r#""2019-02-12T19:33:20.123Z""#,
+        ] {
+            let line = format!(
+                r#"{{"type":"message","room":-17,"data":null,"user":null,"from":42.0,"id":1234567890123456789012,"ts":{ts},"body":null,"silent":1.0,"large":0.0,"tags":null,"mentions":[43],"reactions":{{"+1":{{"count":1,"users":[44]}}}}}}"#
+            );
+            let (room, Item::Message { saved, .. }) = parse(&line, NOW_MS).unwrap() else {
+                panic!("not a message");
+            };
+            assert_eq!(message_line(room.as_str(), &saved), proper);
+        }
+    }
+
+    #[test]
     fn errors_name_what_is_wrong() {
         let message = |rest| format!(r#"{{"type":"message","room":"r","from":"a",{rest}}}"#);
         for (line, needle) in [
-            ("nonsense".to_owned(), "expected"),
+            (message(r#""id":1.5,"ts":1550000000000,"body":1"#), "`id`"),
+            (message(r#""id":1.23456789e+18,"ts":1,"body":1"#), "`id`"),
+            (
+                message(r#""id":9007199254740992.0,"ts":1,"body":1"#),
+                "`id`",
+            ),
+            (message(r#""id":true,"ts":1550000000000,"body":1"#), "`id`"),
+            (message(r#""id":"m","ts":null,"body":1"#), "`ts`"),
+            (message(r#""id":"m","ts":-1.0,"body":1"#), "`ts`"),
+            (message(r#""id":"m","ts":1550000000.5,"body":1"#), "seconds"),
+            (
+                message(r#""id":"m","ts":"2019-02-12T19:33:20.000","body":1"#),
+                "UTC",
+            ),
+            (
+                message(r#""id":"m","ts":1,"body":1,"silent":2.0"#),
+                "`silent`",
+            ),
+            (message(r#""id":"m","id":"n","ts":1,"body":1"#), "`id`"),
             (r#"{"type":"thread","room":"r"}"#.to_owned(), "`thread`"),
             (r#"{"type":"room","room":""}"#.to_owned(), "`room`"),
             (
@@ -431,10 +509,7 @@ mod tests {
                 r#"{"type":"member","room":"r","user":"a","added_after":1}"#.to_owned(),
                 "`added_ts`",
             ),
-            (
-                message(r#""id":"","ts":1550000000000,"body":1"#),
-                "message id",
-            ),
+            (message(r#""id":"","ts":1550000000000,"body":1"#), "`id`"),
             (
                 message(r#""id":"m","ts":1550000000000000,"body":1"#),
                 "future",

@@ -76,9 +76,20 @@ fn import_with(cluster: &Cluster, lines: &str, args: &[&str]) -> Finished {
     )
 }
 
-/// Asserts that an import has ignored exactly these lines, for a reason that contains `needle`.
+/// Asserts that an import was refused for exactly these lines, for a reason that contains `needle`.
 #[track_caller]
-fn assert_ignored(imported: &Finished, numbers: &[u64], needle: &str) {
+fn assert_rejected(imported: &Finished, numbers: &[u64], needle: &str) {
+    assert_reported(imported, 1, numbers, needle);
+}
+
+/// Asserts that an import has succeeded without exactly these lines, because of their removal.
+#[track_caller]
+fn assert_skipped(imported: &Finished, numbers: &[u64]) {
+    assert_reported(imported, 0, numbers, "erased or removed");
+}
+
+#[track_caller]
+fn assert_reported(imported: &Finished, code: i32, numbers: &[u64], needle: &str) {
     let reports = imported
         .stderr
         .lines()
@@ -87,7 +98,11 @@ fn assert_ignored(imported: &Finished, numbers: &[u64], needle: &str) {
         .map(|(number, why)| (number.parse().ok(), why.contains(needle)))
         .collect();
     let expected: Vec<_> = numbers.iter().map(|number| (Some(*number), true)).collect();
-    assert_eq!((imported.code, found), (Some(1), expected), "{imported:?}");
+    assert_eq!(
+        (imported.code, found),
+        (Some(code), expected),
+        "{imported:?}"
+    );
 }
 
 #[track_caller]
@@ -406,14 +421,18 @@ fn tombstones_that_only_the_database_has_filter_restores_and_imports() {
         "{restored:?}"
     );
     assert_removed(&cluster.nodes[0]);
-    import(&cluster, &exported).failed_with("erased or removed");
+    let imported = import_with(&cluster, &exported, &["--skip-rejected"]).succeeded();
+    assert!(
+        imported.stderr.contains("erased or removed"),
+        "{imported:?}"
+    );
     assert_removed(&cluster.nodes[0]);
 
     // A backup carries the tombstones to another database.
     let new = start(1, &[]);
     restore(&new, &backup(&cluster)).succeeded();
     wait_passive(&new);
-    import_with(&new, &exported, &["--replace"]).failed_with("erased or removed");
+    import_with(&new, &exported, &["--replace", "--skip-rejected"]).succeeded();
     assert_removed(&new.nodes[0]);
 }
 
@@ -578,18 +597,19 @@ fn conversation(room: &str, user: &str, count: u64) -> Vec<Value> {
 }
 
 #[test]
-fn an_import_reports_every_line_that_it_ignores() {
+fn an_import_reports_the_lines_that_conflict_with_a_room() {
     let cluster = start(1, &[]);
     let node = &cluster.nodes[0];
     open_ticket(node, "live");
     say(node, "plain", "ann", &["a"]);
     import(&cluster, &export(&cluster, &[])).succeeded();
     let lines = ["live", "fresh", "plain"].map(|room| conversation(room, "eve", 1));
-    assert_ignored(
+    assert_rejected(
         &import(&cluster, &json_lines(&lines.concat())),
         &[1, 2, 5, 6],
         "written to",
     );
+    import_with(&cluster, &json_lines(&lines.concat()), &["--skip-rejected"]).succeeded();
     assert_eq!(
         table(&get(node, "users/eve/rooms")["rooms"], &["room"]),
         json!([["fresh"]])
@@ -600,23 +620,25 @@ fn an_import_reports_every_line_that_it_ignores() {
         member_line("fresh", "cy"),
         message_line("fresh", "cy", "x", LONG_AGO + 1),
     ];
-    assert_ignored(
+    assert_rejected(
         &import(&cluster, &json_lines(&other)),
         &[1, 2],
         "other messages",
     );
 
-    // A line that has changed does not hold up the new ones, although the room is in memory.
+    // A line that has changed holds up the new ones. That the room is in memory does not.
     assert_eq!(ids(node, "rooms/fresh"), json!(["m0"]));
     let mut longer = conversation("fresh", "eve", 3);
     (longer[0]["permissions"], longer[1]["body"]) = ("r".into(), "changed".into());
-    assert_ignored(&import(&cluster, &json_lines(&longer)), &[1, 2], "differs");
+    assert_rejected(&import(&cluster, &json_lines(&longer)), &[1, 2], "differs");
+    assert_eq!(ids(node, "rooms/fresh"), json!(["m0"]));
+    import(&cluster, &json_lines(&conversation("fresh", "eve", 3))).succeeded();
     assert_eq!(ids(node, "rooms/fresh"), json!(["m0", "m1", "m2"]));
     import(&cluster, &json_lines(&conversation("fresh", "eve", 2))).succeeded();
 
     say(node, "fresh", "eve", &["new"]);
     let longer = json_lines(&conversation("fresh", "eve", 4));
-    assert_ignored(&import(&cluster, &longer), &[5], "written to");
+    assert_rejected(&import(&cluster, &longer), &[5], "written to");
     assert_eq!(ids(node, "rooms/fresh"), json!(["m0", "m1", "m2", "new"]));
 }
 
@@ -654,7 +676,7 @@ fn a_replacement_overwrites_unused_rooms_and_undoes_no_removal() {
     ]);
     for _ in 0..2 {
         let replaced = import_with(&cluster, &second, &["--replace"]);
-        assert_ignored(&replaced, &[1, 2, 3], "erased or removed");
+        assert_skipped(&replaced, &[1, 2, 3]);
         assert_eq!(list(node, "ann"), json!([["a", 1, 0, "rw", {}, "m1"]]));
         assert_eq!(
             (list(node, "cy"), members(node, "a")),
@@ -664,7 +686,7 @@ fn a_replacement_overwrites_unused_rooms_and_undoes_no_removal() {
         assert_eq!(messages, json!([["m1", LONG_AGO - 3_600_000]]));
     }
     let again = json_lines(&conversation("b", "bob", 1));
-    assert_ignored(
+    assert_rejected(
         &import_with(&cluster, &again, &["--replace"]),
         &[1, 2],
         "written to",
@@ -695,6 +717,7 @@ fn import_partly(node: &Node, room: &str, lines: &[Value]) {
         digest: 0,
         is_last: false,
         replaces: false,
+        pending: None,
     }]);
     let body = RestoreRequest { backup: 0, step }.encode_to_vec();
     let headers = [("Content-Type", MEDIA_TYPE)];
@@ -738,7 +761,7 @@ fn a_removal_before_an_import_holds_and_does_not_block_it() {
     lines.push(member_line("r", "gone"));
     for args in [&[][..], &["--replace"]] {
         let imported = import_with(&cluster, &json_lines(&lines), args);
-        assert_ignored(&imported, &[4], "erased or removed");
+        assert_skipped(&imported, &[4]);
         assert_eq!(members(node, "r"), json!([["ann"]]));
         assert_eq!(ids(node, "rooms/r"), json!(["m0", "m1"]));
     }
@@ -790,20 +813,21 @@ fn an_import_applies_the_limits_of_message_bodies() {
     let deep = (0..127).fold(json!(1), |inner, _| json!([inner]));
     import(&cluster, &line(deep)).failed_with("nested deeper");
     let long = "x".repeat(100_000);
-    assert_ignored(
+    assert_rejected(
         &import(&cluster, &line(json!({"text": long}))),
         &[1],
         "larger",
     );
-    let text = line(long.into());
-    assert_ignored(
-        &import_with(&cluster, &text, &["--replace"]),
-        &[1],
-        "larger",
-    );
+    // The endpoint writes nothing of a portion with such a line.
+    let mut lines = conversation("r", "ann", 2);
+    lines[1]["body"] = json!({"text": long});
+    import_partly(&cluster.nodes[0], "r", &lines);
+    assert_eq!(ids(&cluster.nodes[0], "rooms/r"), json!([]));
+
     // An open message can grow to this size.
-    let large = text.replacen('{', r#"{"large":true,"#, 1);
-    import_with(&cluster, &large, &["--replace"]).succeeded();
+    import(&cluster, &line(long.into())).succeeded();
+    lines[1]["large"] = true.into();
+    import_with(&cluster, &json_lines(&lines), &["--replace"]).succeeded();
     import(&start(1, &[]), &export(&cluster, &[])).succeeded();
 }
 
