@@ -190,11 +190,12 @@ fn a_room_that_is_out_of_order_is_sorted_unless_it_was_exported_that_way() {
 fn a_members_line_may_follow_more_messages_than_one_request_takes() {
     let cluster = start(&[]);
     let node = &cluster.nodes[0];
-    let short = (0..100).map(|id| message("r", id, id));
+    // A member's own messages are not unread.
+    let short = (0..100).map(|id| with(message("r", id, id), "from", "ann"));
     let ann = with(member("r", "ann"), "read", LONG_AGO + 2);
     let lines = short.chain(filler("r")).chain([ann]);
     import(node, &file(lines), &[]).unwrap();
-    assert_eq!(unread(node, "ann"), json!([397]));
+    assert_eq!(unread(node, "ann"), json!([300]));
 }
 
 #[test]
