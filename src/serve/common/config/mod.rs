@@ -705,9 +705,9 @@ pub struct WebhookConfig {
     /// archive.
     /// Default: 25
     ///
-    /// Beyond this limit, the node drops the oldest events of the sender with the largest backlog
-    /// and reports a gap. Removal events are never dropped. Neither is conversation data that is
-    /// waiting for the archive: its senders get a retryable error instead.
+    /// The limit applies to each separately. Beyond it, the node drops the oldest webhook events of
+    /// the sender with the largest backlog, except for removals, and reports a gap. Events for the
+    /// archive are never dropped: senders get a retryable error instead.
     #[arg(id = "max_feed_quota", value_name = "PERCENT", value_parser = number::<u8>,
           default_value_t = 25)]
     pub feed_quota: u8,

@@ -280,7 +280,7 @@ counters! {
     /// Total number of times that the archive was found to have been rolled back, as after a
     /// database failover, or to have had its table replaced.
     archive_rollbacks,
-    /// Total number of attempts to write to a conversation that had to wait, because too much
+    /// Total number of attempts to write to a room or inbox that had to wait, because too much
     /// data is waiting to be archived.
     archive_backlog_waits,
     /// Total number of idle conversations moved out of memory.

@@ -290,7 +290,7 @@ rules! {
         RingpostArchiveLags: warning after 2 min of Above("ringpost_archive_lag_seconds", 60.0),
             "The archive is behind: an event on {node} has waited {duration}",
             "The database is unreachable or too slow. As the backlog nears --max-feed-quota, \
-             writes to conversations fail, starting with the busiest senders.";
+             stored messages are rejected, starting with the busiest senders.";
         RingpostArchiveLostWrites: critical after 2 min
             of Above("ringpost_archive_partitions_behind", 0.0),
             "The archive has lost writes of {value} partitions, as seen by {node}",
