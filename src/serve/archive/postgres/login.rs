@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use ringpost_base::config::ConfigError;
 use ringpost_base::tls::{RootCertificates, client_config};
+use ringpost_base::util::key_file;
 use ringpost_common::config::PostgresConfig;
 use ringpost_net::credentials::files::{Files, Reloadable};
 use rustls::{ClientConfig, RootCertStore};
@@ -56,7 +57,8 @@ impl PostgresLogin {
         let ca = settings.ca.iter().map(|path| ("postgres-ca", path));
         let paths = [("postgres-url-file", url)].into_iter().chain(ca);
         let login = files.load(paths, |files| {
-            let url = files[0].parse(parse_url)?;
+            let url = files[0].parse(key_file::secret)?;
+            let url = files[0].parse(|_| parse_url(&url.text))?;
             // The second file, if there is one, is `--postgres-ca`.
             let verifier = files
                 .get(1)
@@ -72,7 +74,7 @@ impl PostgresLogin {
     /// Creates a login without TLS.
     #[cfg(test)]
     pub(crate) fn plain(url: &str) -> Self {
-        let url = parse_url(url.as_bytes()).expect("a valid URL");
+        let url = parse_url(url).expect("a valid URL");
         let hosts = Hosts::new(url.config, url.hosts, None);
         Self { hosts }
     }
@@ -103,8 +105,7 @@ fn tls(verifier: Option<Verifier>) -> Result<ClientConfig, ConfigError> {
     Ok(config)
 }
 
-fn parse_url(file: &[u8]) -> Result<Url, UrlError> {
-    let url = std::str::from_utf8(file).map_err(|_| UrlError::Malformed)?;
+fn parse_url(url: &str) -> Result<Url, UrlError> {
     let name_check = if url.contains("sslmode=verify-full") {
         NameCheck::Always
     } else if url.contains("sslmode=verify-ca") {
@@ -114,7 +115,7 @@ fn parse_url(file: &[u8]) -> Result<Url, UrlError> {
     };
     // The driver does not support these two modes, so pass it `require` and let our TLS
     // configuration do the verification.
-    let url = url.trim().replace("sslmode=verify-full", "sslmode=require");
+    let url = url.replace("sslmode=verify-full", "sslmode=require");
     let url = url.replace("sslmode=verify-ca", "sslmode=require");
     // Nor does it support this value, but a node never uses a standby anyway.
     let url = url.replace("target_session_attrs=primary", "target_session_attrs=any");
@@ -131,7 +132,7 @@ fn parse_url(file: &[u8]) -> Result<Url, UrlError> {
         }
     })?;
     let hosts = Host::list(&config).ok_or(UrlError::UnevenLists)?;
-    if hosts.is_empty() || url.contains('\n') {
+    if hosts.is_empty() {
         return Err(UrlError::Malformed);
     }
     Ok(Url {
@@ -148,7 +149,7 @@ mod tests {
     #[test]
     fn parses_the_tls_mode_or_reports_an_error() {
         for (url, expected) in [
-            ("postgres://u:p@h/d\n", Ok(SslMode::Prefer)),
+            ("postgres://u:p@h/d", Ok(SslMode::Prefer)),
             (
                 "postgresql://u@h/d?sslmode=verify-full",
                 Ok(SslMode::Require),
@@ -158,7 +159,6 @@ mod tests {
                 "postgres://h?sslrootcert=ca",
                 Err(UrlError::UnknownParameter),
             ),
-            ("postgres://h/a\npostgres://h/b", Err(UrlError::Malformed)),
             (
                 "postgres://a,b?target_session_attrs=primary",
                 Ok(SslMode::Prefer),
@@ -171,7 +171,7 @@ mod tests {
             ("mysql://h/d", Err(UrlError::Malformed)),
             ("", Err(UrlError::Malformed)),
         ] {
-            let mode = parse_url(url.as_bytes()).map(|url| url.config.get_ssl_mode());
+            let mode = parse_url(url).map(|url| url.config.get_ssl_mode());
             assert_eq!(mode, expected, "{url}");
         }
     }
