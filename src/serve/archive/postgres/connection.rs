@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::error::Error;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use futures_util::future::{join_all, join3};
@@ -299,6 +299,8 @@ impl Session {
 /// A connection to this cluster's tables, for use by one caller at a time. It closes on drop.
 pub(super) struct Connection {
     session: Session,
+    /// The login that opened the session. A reload of its files drops it.
+    login: Weak<PostgresLogin>,
     /// SQL that sets up a transaction, and fails if the tables do not belong to this cluster.
     setup: String,
     /// An extra statement that must succeed at the start of every transaction. Empty if there is
@@ -308,9 +310,10 @@ pub(super) struct Connection {
 
 impl Connection {
     /// Wraps a session that has no open transaction. `setup` runs at the start of each one.
-    pub fn new(session: Session, setup: String) -> Self {
+    pub fn new(session: Session, login: Weak<PostgresLogin>, setup: String) -> Self {
         Self {
             session,
+            login,
             setup,
             condition: String::new(),
         }
@@ -318,9 +321,11 @@ impl Connection {
 
     /// Returns true if the connection is closed, or if its server has gone silent on any connection
     /// since. Otherwise, each of a pool's connections to a dead server would cost a timeout.
+    /// After a change of the URL, it would keep writing to the old database.
     pub fn is_broken(&self) -> bool {
         let session = &self.session;
         session.client.is_closed()
+            || self.login.strong_count() == 0
             || session.server.timeouts.load(Ordering::Relaxed) > session.earlier_timeouts
     }
 

@@ -102,11 +102,10 @@ impl Database {
         &self,
         statement_timeout: Duration,
     ) -> Result<Connection, DatabaseError> {
+        let login = Arc::downgrade(&self.login.load_full());
         let (session, schema, _) = self.open(false).await?;
-        Ok(Connection::new(
-            session,
-            self.setup(&schema, statement_timeout),
-        ))
+        let setup = self.setup(&schema, statement_timeout);
+        Ok(Connection::new(session, login, setup))
     }
 
     /// Returns the SQL that sets up a transaction, and fails if the tables in `schema` do not
@@ -129,9 +128,6 @@ impl Database {
         let session = Session::open(&self.login.load_full()).await?;
         let begin = format!("{BEGIN}; {}", settings(MIGRATION_TIMEOUT));
         session.execute(&begin).await?;
-        if session.value("SELECT pg_is_in_recovery()").await? {
-            return Err(DatabaseError::Standby);
-        }
         let schema = self.find_schema(&session).await?;
         // Search only this schema, or a missing table could resolve to another cluster's table.
         let set_search_path = format!("SET LOCAL search_path = {schema}");
