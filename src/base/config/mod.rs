@@ -140,7 +140,8 @@ pub struct NodeConfig {
     /// Default: none
     ///
     /// For example, `10.0.0.5,10.1.0.0/24`. Limits and logs use the address that a trusted proxy
-    /// reports in `X-Forwarded-For`. The proxies themselves are exempt from per-address limits.
+    /// reports in `X-Forwarded-For`. The proxies themselves are exempt from per-address limits, and
+    /// their idle connections stay open.
     #[arg(value_name = "NET,...", value_parser = networks, default_value = "",
           help_heading = PROXIES)]
     pub trusted_proxies: std::vec::Vec<IpNet>,

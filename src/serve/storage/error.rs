@@ -5,8 +5,8 @@ use std::path::PathBuf;
 
 use ringpost_protocol::wire::WireError;
 
-/// The version of the on-disk format defined in `proto/ringpost/disk/v1`. A node rejects a
-/// directory with any other version.
+/// The version of the on-disk format defined in `proto/ringpost/disk/v1`. Every release must keep
+/// reading all versions from 14 on.
 pub(super) const FORMAT: u32 = 14;
 
 /// The reason a node must not use a data directory.
@@ -27,8 +27,9 @@ pub enum Unusable {
     )]
     OtherPartitions { stored: u32, own: u32 },
     #[error(
-        "it was written in format {0}, but this version reads only format {FORMAT}; create a \
-         backup with the version that wrote it, move the files away, and restore the backup"
+        "it was written in format {0}, but this version reads only format {FORMAT}; run the \
+         version that wrote it, or create a backup with that version, move the files away, and \
+         restore the backup"
     )]
     OtherFormat(u32),
     #[error("{file} has {error}; another build may have written it")]

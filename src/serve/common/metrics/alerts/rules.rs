@@ -256,8 +256,8 @@ rules! {
              log.";
         RingpostDiskErrors: critical after 0 min of Increased("ringpost_disk_errors_total", 10),
             "{node} cannot use its data directory",
-            "The disk is full, failing or corrupted. Messages may not survive a restart of all \
-             nodes.";
+            "The disk is full, failing or corrupted. The node stores nothing until it can write \
+             again.";
         RingpostNetworkStalled: critical after 0 min
             of Increased("ringpost_network_stalls_total", 10),
             "The network threads on {node} stalled",
