@@ -50,7 +50,7 @@ spec:
 # Always suspended. Serves as the template for `kubectl create job --from`.
 {{- else }}
 # Replaces the backup file only once the new backup is complete. Fails during a restore, or if the
-# cluster is empty and the existing file is not.
+# existing file is another cluster's.
 {{- end }}
 apiVersion: batch/v1
 kind: CronJob
