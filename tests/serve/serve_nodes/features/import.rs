@@ -193,9 +193,10 @@ fn a_members_line_may_follow_more_messages_than_one_request_takes() {
     // A member's own messages are not unread.
     let short = (0..100).map(|id| with(message("r", id, id), "from", "ann"));
     let ann = with(member("r", "ann"), "read", LONG_AGO + 2);
-    let lines = short.chain(filler("r")).chain([ann]);
-    import(node, &file(lines), &[]).unwrap();
-    assert_eq!(unread(node, "ann"), json!([300]));
+    // By the last request, those are too far back to be loaded with the room.
+    let long = (100..1500).map(|id| with(message("r", id, id), "body", "x".repeat(4000)));
+    import(node, &file(short.chain(long).chain([ann])), &[]).unwrap();
+    assert_eq!(unread(node, "ann"), json!([1400]));
 }
 
 #[test]
