@@ -45,6 +45,7 @@ describe("with tokens", { skip: withoutCluster }, () => {
     const flags = ["--jwt-secret-file", file, "--token-warning", "5s", "--jwt-leeway", "0s"];
     await new Promise((resolve) => backend.listen(0, "127.0.0.1", resolve));
     flags.push("--login-headers", "cookie", "--anonymous", "--webhook-secret-file", file);
+    flags.push("--allowed-origins", "http://127.0.0.1:*");
     flags.push("--access-url", `http://127.0.0.1:${backend.address().port}/`);
     // The long suspicion timeout keeps a slow node from being declared dead on a busy machine.
     cluster = await Cluster.start(3, [...flags, "--suspicion-timeout", "20s"], [], tokenOf);

@@ -220,6 +220,11 @@ impl Config {
             "it cannot be combined with --insecure-users"
         } else if self.access.url.is_none() {
             "it requires --access-url, the backend that authenticates clients"
+        } else if self.allowed_origins.is_empty()
+            && names.iter().any(|name| name.eq_ignore_ascii_case("cookie"))
+        {
+            "any web page on a node's host, on any port, could connect with its visitor's cookies; \
+             list your web apps in --allowed-origins, such as https://app.example"
         } else {
             return Ok(());
         };

@@ -411,7 +411,7 @@ pub struct UserAuthConfig {
     /// Default: none
     ///
     /// The node forwards these headers, and no others, to `--access-url`, which responds with the
-    /// user's claims. You should also set `--allowed-origins`.
+    /// user's claims. `cookie` requires `--allowed-origins`.
     #[arg(value_name = "NAME,...", value_parser = list::<String>, default_value = "")]
     pub login_headers: std::vec::Vec<String>,
 

@@ -34,7 +34,7 @@ impl Config {
         if self.users.has_logins() && self.allowed_origins.is_empty() {
             warn(
                 "--login-headers without --allowed-origins: any web page on a node's host, on any \
-                 port or scheme, can connect with its visitor's cookies",
+                 port or scheme, can connect as its visitor if a browser or gateway adds them",
             );
         }
         if !self.peers.is_enabled() {

@@ -433,3 +433,28 @@ fn the_rings_constants_match_the_default_and_the_maximum_of_partitions() {
     config.partitions *= 2;
     assert!(config.check().is_err());
 }
+
+#[test]
+fn forwarding_cookies_requires_allowed_origins() {
+    let with_backend = |config: &mut Config| {
+        config.insecure_users = false;
+        config.access.url = Some("http://127.0.0.1:9/access".into());
+    };
+    assert_rejected("login-headers", "--allowed-origins", |config| {
+        with_backend(config);
+        config.users.login_headers = vec!["x-session".into(), "Cookie".into()];
+    });
+    assert_rejected("login-client-headers", "--allowed-origins", |config| {
+        with_backend(config);
+        config.users.login_client_headers = vec!["cookie".into()];
+    });
+    assert_accepted(|config| {
+        with_backend(config);
+        config.users.login_headers = vec!["cookie".into()];
+        config.allowed_origins = vec!["https://app.example".into()];
+    });
+    assert_accepted(|config| {
+        with_backend(config);
+        config.users.login_headers = vec!["x-session".into()];
+    });
+}

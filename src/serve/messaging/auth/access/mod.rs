@@ -660,6 +660,15 @@ pub struct RoomRule {
     check_transient: Option<bool>,
 }
 
+impl RoomRule {
+    /// Returns the effective values of `join`, `send`, `history` and `presence`.
+    fn sources(&self) -> [Source; 4] {
+        let history = self.history.unwrap_or(self.join);
+        let presence = self.presence.unwrap_or(self.join);
+        [self.join, self.send, history, presence]
+    }
+}
+
 /// A `[[user]]` rule, which sets permissions for matching users and options for their inboxes.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -742,7 +751,7 @@ impl Rules {
             .iter()
             .map(|rule| (&rule.name, rule.check, rule.check_transient));
         for (name, check, check_transient) in rooms.chain(users) {
-            if check.is_none() && check_transient.is_some() {
+            if check != Some(Check::Backend) && check_transient.is_some() {
                 return reject(name, "check_transient needs check = \"backend\"");
             }
         }
@@ -751,27 +760,60 @@ impl Rules {
                 return reject(&rule.name, "\"members\" is for rooms");
             }
         }
+        rules.check_own_rooms()?;
         Ok(rules)
+    }
+
+    /// Rejects a room rule with a placeholder if everyone that it does not match falls through to a
+    /// broader rule that lets them in, as with `home:{user}` followed by an open `*`.
+    ///
+    /// A later rule for exactly the same rooms, such as `home:*`, may be open: it states what the
+    /// others are meant to be able to do.
+    fn check_own_rooms(&self) -> Result<(), RulesError> {
+        for (at, own) in self.room.iter().enumerate() {
+            let Some(all) = pattern::widen(&own.name).filter(|all| !name::is_restricted(all))
+            else {
+                continue;
+            };
+            // A `*` in `all` is literal here, so only a rule for all of these rooms matches it.
+            let fallback = self.room[at + 1..]
+                .iter()
+                .find(|rule| !rule.name.contains('{') && pattern::matches(&rule.name, &all, None));
+            let Some(broader) = fallback.filter(|rule| !pattern::matches(&all, &rule.name, None))
+            else {
+                continue;
+            };
+            let mut sources = own.sources().into_iter().zip(broader.sources());
+            if sources.any(|(owner, others)| {
+                owner != Source::Nobody && matches!(others, Source::Anyone | Source::Public)
+            }) {
+                let name = own.name.clone();
+                let reason = format!(
+                    "the later rule {:?} opens these rooms to all other users; add a [[room]] rule \
+                     with name = {all:?} between the two, which needs no other keys to keep them out",
+                    broader.name
+                );
+                return Err(RulesError::Rule { name, reason });
+            }
+        }
+        Ok(())
     }
 
     /// Returns a warning for each rule whose options are shadowed by an earlier rule. If the node
     /// accepts anonymous clients (`has_anonymous`), also warns when no rule allows them anything.
     pub fn warnings(&self, has_anonymous: bool) -> Vec<String> {
-        // Pair each rule's name with whether the rule sets any option.
+        // Pair each rule's name with whether the rule sets any option that can be shadowed.
         let rooms = self.room.iter().map(|rule| {
             let has_limits = rule.messages.or(rule.bytes).is_some() || rule.age.is_some();
             (
                 &*rule.name,
-                has_limits
-                    || rule.announce.is_some()
-                    || rule.push_join_leave
-                    || rule.check.is_some(),
+                has_limits || rule.announce.is_some() || rule.push_join_leave,
             )
         });
         let users = self.user.iter().map(|rule| {
             (
                 &*rule.name,
-                rule.when_full.is_some() || rule.push_join_leave || rule.check.is_some(),
+                rule.when_full.is_some() || rule.push_join_leave,
             )
         });
         let mut warnings = shadowed_options("rooms", &rooms.collect::<Vec<_>>(), covers_room);
@@ -817,24 +859,27 @@ impl Rules {
     /// Returns whether a client's messages to `to` with the given `qos` require a moderation
     /// callback.
     ///
-    /// Two rules can require one: the first match with placeholders treated as wildcards, and the
-    /// first match for this client. Both apply, so that a placeholder in an earlier rule cannot
-    /// disable moderation. A broadcast reaches every user, so it is moderated if any user rule
-    /// requires it.
+    /// Rules without a `check` key are skipped. Of the others, two can require a callback: the
+    /// first match with placeholders treated as wildcards, and the first match for this client.
+    /// Both apply, so that an exemption with a placeholder covers only the clients that it matches.
+    /// A broadcast reaches every user, so it is moderated if any user rule requires it.
     pub fn is_moderated(&self, subject: &Subject<'_>, to: &Recipient, qos: Qos) -> bool {
         let applies = |check: Option<Check>, check_transient: Option<bool>| {
-            check.is_some() && (qos == Qos::AtLeastOnce || check_transient != Some(false))
+            check == Some(Check::Backend)
+                && (qos == Qos::AtLeastOnce || check_transient != Some(false))
         };
         let applies_to_user = |rule: &UserRule| applies(rule.check, rule.check_transient);
         let is_checked = |subject: Option<&Subject<'_>>| match to {
             Recipient::Stream(StreamKey::Inbox(user)) => self
                 .user
                 .iter()
+                .filter(|rule| rule.check.is_some())
                 .find(|rule| pattern::matches(&rule.name, user.as_str(), subject))
                 .is_some_and(applies_to_user),
             Recipient::Stream(StreamKey::Room(room)) => self
                 .room
                 .iter()
+                .filter(|rule| rule.check.is_some())
                 .find(|rule| covers_room(&rule.name, room.as_str(), subject))
                 .is_some_and(|rule| applies(rule.check, rule.check_transient)),
             Recipient::Everyone => self.user.iter().any(applies_to_user),
@@ -879,8 +924,9 @@ impl Rules {
 
     /// Returns whether any rule enables moderation with `check`.
     pub fn has_checks(&self) -> bool {
-        self.room.iter().any(|rule| rule.check.is_some())
-            || self.user.iter().any(|rule| rule.check.is_some())
+        let backend = Some(Check::Backend);
+        self.room.iter().any(|rule| rule.check == backend)
+            || self.user.iter().any(|rule| rule.check == backend)
     }
 
     /// Finds the first matching rule, and returns the part that applies to `action`.
@@ -924,12 +970,7 @@ impl Rules {
 
     /// Returns every source that appears in a rule.
     fn sources(&self) -> impl Iterator<Item = Source> {
-        let rooms = self.room.iter().flat_map(|rule| {
-            [rule.join, rule.send]
-                .into_iter()
-                .chain(rule.history)
-                .chain(rule.presence)
-        });
+        let rooms = self.room.iter().flat_map(RoomRule::sources);
         let users = self.user.iter().flat_map(|rule| [rule.send, rule.presence]);
         rooms.chain(users)
     }

@@ -15,6 +15,9 @@ const REASON_CHARS_MAX: usize = 500;
 pub enum Check {
     /// The backend at `--access-url`.
     Backend,
+    /// No one, even if a later rule has `check = "backend"`.
+    #[serde(rename = "none")]
+    Exempt,
 }
 
 /// The backend's decision about a message or edit.

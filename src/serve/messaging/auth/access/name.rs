@@ -38,6 +38,11 @@ pub fn restriction(room: &str, user: &UserId) -> Option<Restriction> {
     (!is_listed).then_some(Restriction::OtherUsers)
 }
 
+/// Returns whether `room` is private, or limited to the users that its name lists.
+pub fn is_restricted(room: &str) -> bool {
+    room.starts_with(PRIVATE) || room.contains(USERS) && !room.starts_with(USERS)
+}
+
 /// Returns a private room's name without the leading `$`, or `None` if the room is not private.
 pub fn strip_private_prefix(room: &str) -> Option<&str> {
     room.strip_prefix(PRIVATE)

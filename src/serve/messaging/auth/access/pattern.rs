@@ -54,6 +54,11 @@ pub fn matches(pattern: &str, name: &str, subject: Option<&Subject<'_>>) -> bool
         .is_some()
 }
 
+/// Returns `pattern` with `*` in place of each placeholder, or `None` if it has no placeholders.
+pub fn widen(pattern: &str) -> Option<Cow<'_, str>> {
+    substitute(pattern, None).filter(|widened| widened != pattern)
+}
+
 /// Returns whether `pattern` could match `name` if `subject` had the claims that it lacks.
 pub fn could_match(pattern: &str, name: &str, subject: &Subject<'_>) -> bool {
     let mut widened = pattern.to_owned();

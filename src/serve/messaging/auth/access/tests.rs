@@ -747,7 +747,8 @@ fn only_an_explicit_key_disables_history_or_presence() {
 
 #[test]
 fn partial_claims_are_moderated_if_any_value_would_be() {
-    let rules = "[[room]]\nname = '{claim:a}-*'\n[[room]]\nname = '*-{claim:b}'\ncheck = 'backend'";
+    let rules = "[[room]]\nname = '{claim:a}-*'\ncheck = 'none'\n\
+                 [[room]]\nname = '*-{claim:b}'\ncheck = 'backend'";
     let access = access(rules);
     let alice = user("alice");
     let claims = SessionClaims::partial(&alice);
@@ -758,4 +759,65 @@ fn partial_claims_are_moderated_if_any_value_would_be() {
     };
     assert!(is_moderated(Some(&claims), "x-y"));
     assert!(!is_moderated(Some(&claims), "x") && !is_moderated(None, "x-y"));
+}
+
+#[test]
+fn a_broader_rule_must_not_open_the_rooms_of_other_users() {
+    let rule = |name: &str, keys: &str| format!("[[room]]\nname = '{name}'\n{keys}\n");
+    let open = "join = 'anyone'";
+    for own in ["home:{user}", "home:{claim:team}"] {
+        for keys in [open, "send = 'anyone'", "history = 'public'"] {
+            let text = rule(own, open) + &rule("*", keys);
+            let reason = Rules::parse(&text).unwrap_err().to_string();
+            assert!(reason.contains(r#"name = "home:*""#), "{text}: {reason}");
+        }
+    }
+    for (own, own_keys, later, later_keys) in [
+        ("home:{user}", open, "*", "join = 'backend'"),
+        ("home:{user}", open, "home:lobby", open),
+        ("home:{user}", "send = 'anyone'", "home:*", open),
+        ("home:{user}", "join = 'nobody'", "*", open),
+        ("home#{user}", open, "*", open),
+        ("$home:{user}", open, "*", open),
+    ] {
+        let text = rule(own, own_keys) + &rule(later, later_keys);
+        assert!(Rules::parse(&text).is_ok(), "{text}");
+    }
+    // The rule that the error suggests keeps the others out.
+    let text = [
+        rule("home:{user}", open),
+        rule("home:*", ""),
+        rule("*", open),
+    ]
+    .concat();
+    let access = access(&text);
+    let alice = user("alice");
+    let subject = Subject::new(&alice, None);
+    for (name, expected) in [("home:alice", "yyyn"), ("home:bob", "nnnn"), ("x", "yyyn")] {
+        assert_eq!(verdicts(&access, &subject, name, false), expected, "{name}");
+    }
+}
+
+#[test]
+fn only_an_explicit_exemption_turns_off_the_moderation_of_a_later_rule() {
+    let alice = user("alice");
+    let subject = Subject::new(&alice, None);
+    for kind in ["room", "user"] {
+        let text = format!(
+            "[[{kind}]]\nname = 'vip'\nsend = 'anyone'\n\
+             [[{kind}]]\nname = 'own:{{user}}'\ncheck = 'none'\n\
+             [[{kind}]]\nname = '*'\ncheck = 'backend'"
+        );
+        let rules = access(&text).rules;
+        for (name, expected) in [("vip", true), ("own:alice", false), ("own:bob", true)] {
+            let to = Recipient::Stream(match kind {
+                "room" => StreamKey::Room(room(name)),
+                _ => StreamKey::Inbox(user(name)),
+            });
+            let is_moderated = rules.is_moderated(&subject, &to, Qos::AtLeastOnce);
+            assert_eq!(is_moderated, expected, "{kind} {name}");
+        }
+    }
+    let exempt = access("[[room]]\nname = '*'\ncheck = 'none'");
+    assert!(!exempt.rules.needs_backend());
 }
