@@ -2,8 +2,8 @@
 //!
 //! Compose files, Helm charts and shells turn a missing value into an empty variable. It counts as
 //! unset, so that it cannot replace a value from the configuration file. The exception is a file of
-//! secrets or keys, because a node without one may be unprotected. Its empty value reaches the
-//! parser, and is rejected.
+//! secrets, keys or access rules, because a node without one may be unprotected. Its empty value
+//! reaches the parser, and is rejected.
 
 use std::ffi::OsStr;
 
@@ -30,7 +30,8 @@ pub fn ignore_if_empty(arg: Arg) -> Arg {
 
 fn is_ignored(id: &str, variable: &OsStr) -> bool {
     /// How the IDs of the settings that name such files end.
-    const KEY_FILES: [&str; 8] = [
+    const KEY_FILES: [&str; 9] = [
+        "access",
         "_secret_file",
         "_key_file",
         "_keys_file",

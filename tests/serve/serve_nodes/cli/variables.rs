@@ -10,8 +10,9 @@ use ringpost_testkit::Cluster;
 use ringpost_testkit::cluster::log_directory;
 use ringpost_testkit::node::binary;
 
-/// The variables that name files of secrets, keys or certificates.
-const KEY_FILES: [&str; 16] = [
+/// The variables that name files of secrets, keys, certificates or access rules.
+const KEY_FILES: [&str; 17] = [
+    "RINGPOST_ACCESS",
     "RINGPOST_ADMIN_TLS_CERT",
     "RINGPOST_ADMIN_TLS_KEY",
     "RINGPOST_API_KEYS_FILE",
