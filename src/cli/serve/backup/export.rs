@@ -260,7 +260,8 @@ impl Room {
         }: SavedRow,
     ) {
         match (key, state.value) {
-            (Key::Tally, Value::Tally(tally)) => self.last = Some(tally.number),
+            // A portion whose messages a user cannot see still has the tally that preceded them.
+            (Key::Tally, Value::Tally(tally)) => self.last = self.last.max(Some(tally.number)),
             (Key::Member(user), Value::Member(record)) => self.add_member(Member {
                 user,
                 record,
