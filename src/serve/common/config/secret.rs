@@ -52,7 +52,11 @@ fn decode(file: &[u8]) -> Result<Vec<u8>, DecodeError> {
     let secrets = key_file::secrets(file)?;
     let mut lines: Vec<_> = secrets.iter().map(|secret| &*secret.text).collect();
     lines[0] = lines[0].strip_prefix("whsec_").unwrap_or(lines[0]);
-    if let Some(second) = secrets.get(1).filter(|_| !is_wrapped(&lines)) {
+    let is_unbroken = secrets
+        .array_windows()
+        .all(|[one, next]| one.line + 1 == next.line);
+    let is_one = is_unbroken && is_wrapped(&lines);
+    if let Some(second) = secrets.get(1).filter(|_| !is_one) {
         return Err(SecretError::SecondSecret { line: second.line }.into());
     }
     match STANDARD_NO_PAD.decode(lines.concat().trim_end_matches('=')) {
@@ -62,13 +66,14 @@ fn decode(file: &[u8]) -> Result<Vec<u8>, DecodeError> {
 }
 
 /// Returns whether the lines are one secret that `openssl` or `base64` has wrapped, at 64 or 76
-/// columns. Lines of equal length are more likely to be an old secret and a new one.
+/// columns. Lines of equal length, or a first line in hex, are more likely to be two secrets.
 fn is_wrapped(lines: &[&str]) -> bool {
     let Some((last, full)) = lines.split_last() else {
         return false;
     };
     let fits = |width| last.len() < width && full.iter().all(|line| line.len() == width);
-    fits(64) || fits(76)
+    let is_hex = lines[0].bytes().all(|byte| byte.is_ascii_hexdigit());
+    !is_hex && (fits(64) || fits(76))
 }
 
 #[cfg(test)]
@@ -105,8 +110,11 @@ mod tests {
         ] {
             assert_eq!(secret("decoded", text.as_bytes()).unwrap(), b"a key");
         }
-        let wrapped = format!("whsec_{}\nAAAA\n", "A".repeat(64));
-        assert_eq!(secret("wrapped", wrapped.as_bytes()).unwrap(), [0; 51]);
+        let wrapped = format!("whsec_{}\nAAAA\n", "/".repeat(64));
+        assert_eq!(secret("wrapped", wrapped.as_bytes()).unwrap().len(), 51);
+        for two in ["f".repeat(64) + "\nAAAA", "/".repeat(64) + "\n# new\nAAAA"] {
+            assert!(secret("old-and-new", two.as_bytes()).is_err(), "{two}");
+        }
     }
 
     #[test]
