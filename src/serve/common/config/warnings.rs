@@ -105,6 +105,11 @@ impl Config {
         if self.users.anonymous && self.access.rules.is_none() {
             warnings.push(NOTHING_PUBLIC.to_owned());
         }
+        if self.users.key_urls().next().is_some() && self.users.audiences.is_empty() {
+            let warning = "--jwt-keys has a URL, but there is no --jwt-audience: tokens that name \
+                an audience, as most providers' do, will be rejected";
+            warnings.push(warning.to_owned());
+        }
         warnings
     }
 }

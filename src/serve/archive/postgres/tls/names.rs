@@ -35,7 +35,10 @@ pub fn check_host(
     if !has_kind {
         names.extend(common_name(certificate).map(str::to_owned));
     }
-    if names.iter().any(|name| matches_host(name, &text)) {
+    if names
+        .iter()
+        .any(|name| matches_host(name, text.trim_end_matches('.')))
+    {
         return Ok(());
     }
     Err(CertificateError::NotValidForNameContext {

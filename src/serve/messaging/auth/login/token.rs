@@ -386,7 +386,9 @@ fn check_audience_and_issuer(claims: &Claims, trust: &UserAuthConfig) -> Result<
     let name = ["aud", "client_id"]
         .into_iter()
         .find(|name| claim(*name).is_some());
-    if let Some(name) = name.filter(|_| trust.audiences.is_empty()) {
+    // A token without an issuer is the application's own, whose `client_id` can mean anything.
+    let is_audience = |name: &&str| *name == "aud" || claim("iss").is_some();
+    if let Some(name) = name.filter(|name| trust.audiences.is_empty() && is_audience(name)) {
         return Err(TokenError::UnexpectedAudience(name));
     }
     if !is_accepted(name.and_then(claim), &trust.audiences) {

@@ -423,16 +423,18 @@ fn a_token_with_an_audience_is_rejected_if_none_is_configured() {
         ("aud", json!(""), None),
         ("aud", json!([]), None),
     ] {
-        let connection = issuer.sign(None, &json!({"sub": "a", name: value}));
+        let connection = issuer.sign(None, &json!({"sub": "a", "iss": "id", name: value}));
         let error = issuer.keyring().verify(&connection, &policy, NOW).err();
         assert_eq!(error, expected, "{name}: {value}");
-        let subscription = issuer.sign(None, &json!({"channel": "news", name: value}));
+        let subscription = issuer.sign(None, &json!({"channel": "news", "iss": "id", name: value}));
         let claims = issuer.keyring().check_signature(&subscription).unwrap();
         let error = claims
             .validate_subscription(None, "news", &policy, NOW)
             .err();
         assert_eq!(error, expected, "{name}: {value}");
     }
+    let own = issuer.sign(None, &json!({"sub": "a", "client_id": 7}));
+    assert!(issuer.keyring().verify(&own, &policy, NOW).is_ok());
 }
 
 #[test]
