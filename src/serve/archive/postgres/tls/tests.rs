@@ -43,6 +43,7 @@ fn the_common_name_counts_only_without_an_alternative_name_of_the_hosts_kind() {
     for (host, subject, alternative, is_named) in [
         ("db.example", "other", ["db.example"].as_slice(), true),
         ("db.example", "DB.example", &[], true),
+        ("db.example.", "other", &["db.example"], true),
         ("db.example", "db.example", &["10.0.0.1"], true),
         ("db.example", "db.example", &["other.example"], false),
         ("db.example", "localhost", &[], false),
