@@ -52,6 +52,8 @@ const RETRY_MAX_MS = 5_000;
 const HELD_MAX = 256;
 /** The largest page size that nodes allow. Pages are also limited in bytes. */
 const PAGE_ITEMS = 1000;
+/** Maximum number of rooms that one request can fetch by name. */
+const NAMED_MAX = 100;
 
 /**
  * @param {import("./machine.js").Host} host
@@ -71,10 +73,15 @@ export function createCatchUp(host, joined, deliver) {
   const backoff = createBackoff(PACE_MS, PACE_MS, RETRY_MAX_MS);
   /**
    * The next page of the room list, or `undefined` once the list is complete. `partial` is set if
-   * an earlier page omitted a room or its `start`.
-   * @type {{after?: string, partial?: boolean} | undefined}
+   * an earlier page omitted a room or its `start`. `only` names rooms that paging may have missed.
+   * @type {{after?: string, partial?: boolean, only?: string[]} | undefined}
    */
   let nextListPage;
+  /**
+   * Whether the list had several pages after this reconnect. It then omits a room that moved to the
+   * front in the meantime, so a room that is known only from live entries is looked up by name.
+   */
+  let mayOmitRooms = false;
   let connectionCount = 0;
   let notBefore = 0;
   let dueAt = Infinity;
@@ -138,7 +145,8 @@ export function createCatchUp(host, joined, deliver) {
    * @param {any} reply
    */
   function onListPage({ rooms = [], unavailable, partial = false, next }) {
-    const isOnePage = !nextListPage?.after;
+    const { after, only } = nextListPage ?? {};
+    if (next && connectionCount > 1) mayOmitRooms = true;
     partial ||= nextListPage?.partial || unavailable?.length > 0;
     for (const { room: name, read, top, start } of rooms) {
       // Without `start`, the session is not subscribed to this room yet.
@@ -156,6 +164,7 @@ export function createCatchUp(host, joined, deliver) {
     nextListPage = next ? { after: next, partial } : partial ? {} : undefined;
     if (!next && partial) scheduleRetry();
     if (nextListPage) return;
+    const omitted = [];
     for (const [name, room] of conversations) {
       if (!room.isBehind || room.isFetching) continue;
       // The list omits a room whose membership began after it was generated. A multi-page list also
@@ -165,12 +174,17 @@ export function createCatchUp(host, joined, deliver) {
         room.cursor = room.start;
         scheduleFetch(room);
       } else if (room.held.length) {
+        if (mayOmitRooms && !only?.includes(name)) {
+          omitted.push(name);
+          continue;
+        }
         if (room.liveCount > HELD_MAX) emitGap(room);
         release(room);
-      } else if (isOnePage) {
+      } else if (!after && !only) {
         conversations.delete(name);
       }
     }
+    if (omitted.length) nextListPage = { only: omitted.slice(0, NAMED_MAX) };
   }
 
   /**
@@ -202,6 +216,7 @@ export function createCatchUp(host, joined, deliver) {
     onWelcome() {
       connectionCount += 1;
       nextListPage = {};
+      mayOmitRooms = false;
       for (const [name, room] of conversations) add(name, room);
       pending.clear();
       backoff.reset();
@@ -222,10 +237,11 @@ export function createCatchUp(host, joined, deliver) {
       const send = (room, request) => {
         const id = newId();
         pending.set(id, room);
-        write({ ...request, limit: PAGE_ITEMS, id });
+        write({ ...request, id });
       };
       if (nextListPage && !inFlight.has(null)) {
-        send(null, { type: "rooms", after: nextListPage.after });
+        const { after, only } = nextListPage;
+        send(null, { type: "rooms", ...(only ? { only } : { after, limit: PAGE_ITEMS }) });
       }
       // Prioritize rooms that are holding back live entries.
       const rooms = [...conversations.values()].sort((a, b) => b.held.length - a.held.length);
@@ -238,6 +254,7 @@ export function createCatchUp(host, joined, deliver) {
           stream: `room:${room.name}`,
           since: room.cursor,
           changes: true,
+          limit: PAGE_ITEMS,
         });
       }
     },
@@ -268,6 +285,11 @@ export function createCatchUp(host, joined, deliver) {
      * @param {any} entry
      */
     intercept(name, entry) {
+      // The last page can overtake the entry that moved a room.
+      if (mayOmitRooms && !nextListPage && !conversations.has(name) && !joined.has(name)) {
+        nextListPage = { only: [name] };
+        scheduleNow();
+      }
       const room =
         conversations.get(name) ??
         (connectionCount && (nextListPage || !joined.has(name)) && add(name));

@@ -350,11 +350,46 @@ describe("a member", () => {
     assert.deepEqual(script.at(script.now).written().map(({ since }) => since), [top]);
   });
 
+  for (const isOvertaken of [false, true]) {
+    it(`catches up on a new room that moves between pages${isOvertaken ? ", if the last page overtakes its message" : ""}`, () => {
+      const { script, link } = member();
+      const other = (offset) => ({ ...inRoom(offset), stream: "room:b" });
+      const [next, [{ id }]] = reconnect(script, link);
+      script.receive(next, { type: "rooms", id, rooms: [listed("a", 1, 5)], next: "a" });
+      const frames = [other(3), { type: "rooms", id: script.at(script.now).written()[0].id, rooms: [] }];
+      for (const frame of isOvertaken ? frames.reverse() : frames) script.receive(next, frame);
+      const [lookup] = script.at(script.now).written();
+      assert.deepEqual(lookup, { type: "rooms", id: lookup?.id, only: ["b"] });
+      script.receive(next, { type: "rooms", id: lookup.id, rooms: [listed("b", 1, 3, 2)] });
+      const [page] = script.at(script.now).written();
+      assert.deepEqual(page.since, at(1));
+      script.receive(next, pageFor(page, 3, [other(2), other(3)]));
+      assert.deepEqual(offsets(script), [2, 3]);
+    });
+  }
+
+  it("looks up unlisted rooms once, 100 at a time, and delivers the messages of non-member rooms", () => {
+    const { script, link } = member();
+    const [next, [{ id }]] = reconnect(script, link);
+    script.receive(next, { type: "rooms", id, rooms: [listed("a", 1, 5)], next: "a" });
+    for (let number = 0; number < 101; number += 1) script.receive(next, { ...inRoom(3), stream: `room:r${number}` });
+    for (const [count, delivered] of [[undefined, 0], [100, 100], [1, 1]]) {
+      const [{ id, only }] = script.at(script.now).written();
+      assert.equal(only?.length, count);
+      script.receive(next, { type: "rooms", id, rooms: [] });
+      assert.equal(offsets(script).length, delivered);
+    }
+    script.receive(next, { ...inRoom(4), stream: "room:r0" });
+    assert.deepEqual([offsets(script), script.at(script.now).written()], [[4], []]);
+  });
+
   it("keeps the position of a new room that a multi-page list missed", () => {
     const { script, link } = member();
     const [next, [{ id }]] = reconnect(script, link);
     script.receive(next, { type: "rooms", id, rooms: [listed("a", 1, 5)], next: "a" });
     script.receive(next, { ...inRoom(3), stream: "room:b" });
+    // The last page, and then the lookup by name.
+    script.receive(next, { type: "rooms", id: script.at(script.now).written()[0].id, rooms: [] });
     script.receive(next, { type: "rooms", id: script.at(script.now).written()[0].id, rooms: [] });
     const [last, [list]] = reconnect(script, next);
     script.receive(last, { type: "rooms", id: list.id, rooms: [listed("b", 9, 9)] });
