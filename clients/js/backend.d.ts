@@ -26,7 +26,7 @@ export interface BackendOptions {
    * node until it fails, then to the next.
    */
   nodes: string | readonly string[];
-  /** One of the keys in `--api-keys-file`. */
+  /** A key from `--api-keys-file`, or the contents of such a file, whose first key is used. */
   apiKey?: string;
   /**
    * Overall timeout for a request, including retries. Keep it below `--dedupe-window`. Default:

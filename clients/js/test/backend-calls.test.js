@@ -246,7 +246,7 @@ it("invalid options are rejected immediately", () => {
   for (const nodes of [undefined, [], "localhost:7201", "ws://a", "http://u:secret@a", "http://a?x"]) {
     assert.throws(() => createBackend({ nodes }), { code: "bad_url" });
   }
-  for (const options of [{ attemptTimeoutMs: 2000 }, { timeoutMs: NaN }, { apiKey: "two\nkeys" }]) {
+  for (const options of [{ attemptTimeoutMs: 2000 }, { timeoutMs: NaN }, { apiKey: "cl\u00e9" }]) {
     assert.throws(() => createBackend({ nodes: "http://a", ...options }), { code: "bad_request" });
   }
 });

@@ -6,7 +6,7 @@ import { cpSync, readFileSync } from "node:fs";
 import { it } from "node:test";
 import esbuild from "esbuild";
 
-import { signToken, verifyEvents, verifyCallback } from "ringpost/backend";
+import { createBackend, signToken, verifyEvents, verifyCallback } from "ringpost/backend";
 import { adminUrl, backendOf, bodiesIn, folderWith, serve } from "./support/backend.js";
 import { listen } from "./support/clients.js";
 import { Cluster } from "./support/cluster.js";
@@ -58,6 +58,48 @@ it("a node accepts signed tokens, and its webhooks and callbacks pass verificati
   const body = "😀".repeat(16_000);
   await backendOf(cluster.nodes).send({ from: "shop", to: { room: "r" }, body });
   assert.equal((await until("the event", () => received[0])).body, body);
+});
+
+/** The ways to save a secret, as in the tests of src/base/util/key_file.rs. */
+const filesOf = (text) => [
+  `\n \t ${text} \r\n\r\n`,
+  `\ufeff# generated\n\ufeff${text}\n`,
+  `  # indented\n#retired\n${text}\n####\n`,
+  `${text} # production # since May\r\n`,
+  `# cl\ufffd in Latin-1\n${text}\t#production`,
+];
+
+it("a token is signed with the secret that a node reads from the file", async () => {
+  const text = `a#b ${other}`;
+  const raw = ` \0\n# ${other}`;
+  for (const [file, key] of [...filesOf(text).map((file) => [file, text]), [`${raw}\n`, raw]]) {
+    const [header, claims, mac] = (await signToken({ sub: "a" }, file)).split(".");
+    assert.equal(mac, createHmac("sha256", key).update(`${header}.${claims}`).digest("base64url"));
+  }
+  for (const file of [`# ${other}`, `short # ${other}`, `${other}\n${other}`]) {
+    await assert.rejects(signToken({ sub: "a" }, file), { code: "bad_request" });
+  }
+  const pem = generateKeyPairSync("ed25519").privateKey.export({ type: "pkcs8", format: "pem" });
+  assert.match(await signToken({ sub: "a" }, `\ufeff# May\n${pem}`, { alg: "EdDSA" }), /^ey/);
+});
+
+it("a request is verified with the secret that a node reads from the file", async () => {
+  const wrapped = [64, 76].map((width) => `whsec_${secret.slice(0, width)}\n${secret.slice(width)}`);
+  for (const file of [secret, ...wrapped].flatMap(filesOf)) {
+    assert.deepEqual(await verifyEvents(signed({ events }), file), events);
+  }
+  for (const file of [`# ${secret}`, "AAAA\nAAAA", `${"A".repeat(64)}\n`.repeat(2)]) {
+    await assert.rejects(verifyEvents(signed({ events }), file), { code: "bad_request" });
+  }
+});
+
+it("the first API key of a file is sent, without its scope", async () => {
+  const fetch = async (_, { headers }) => Response.json(new Headers(headers).get("authorization"));
+  const backendWith = (apiKey) => createBackend({ nodes: "http://127.0.0.1:7201", apiKey, fetch });
+  for (const file of ["a#b", "a#b read-only\nsecond"].flatMap(filesOf)) {
+    assert.equal(await backendWith(file).cluster(), "Bearer a#b");
+  }
+  assert.throws(() => backendWith("# retired"), { code: "bad_request" });
 });
 
 it("every supported request representation can be verified", async () => {

@@ -84,7 +84,7 @@ describe("the handoff route", () => {
   it("takes the secret from the environment, and rejects everything without one", async (test) => {
     const call = await serve(test, inMemory({ secret: undefined }).handoff);
     delete process.env.RINGPOST_HANDOFF_SECRET;
-    for (const value of ["", " ", `${secret}\n`]) {
+    for (const value of ["", " ", `# ${secret}`, `${secret}\n${secret}`, `\ufeff# May\n${secret} # shop\n`]) {
       for (const authorization of [null, "Bearer ", "Bearer undefined", HEADERS.authorization]) {
         assert.equal((await call("DELETE", { authorization })).status, 403);
       }

@@ -112,8 +112,8 @@ def test_rejects_invalid_arguments() -> None:
         Backend("ws://127.0.0.1:7001")
     with pytest.raises(ValueError, match="at least 3"):
         Backend("http://127.0.0.1:7201", attempt_timeout_s=1)
-    with pytest.raises(ValueError, match="single line"):
-        Backend("http://127.0.0.1:7201", api_key="two\nkeys")
+    with pytest.raises(ValueError, match="ASCII"):
+        Backend("http://127.0.0.1:7201", api_key="clé")
 
 
 def test_limits_concurrency_and_releases_abandoned_slots(node: Node) -> None:

@@ -78,7 +78,7 @@ def test_wrong_secrets_methods_and_keys_do_not_reach_the_app() -> None:
 def test_everything_is_rejected_until_the_environment_has_a_secret(monkeypatch: pytest.MonkeyPatch) -> None:
     app = App(secret=None)
     monkeypatch.delenv("RINGPOST_HANDOFF_SECRET", raising=False)
-    for value in ("", " ", f"{SECRET}\n"):
+    for value in ("", " ", f"# {SECRET}", f"{SECRET}\n{SECRET}", f"\ufeff# May\n{SECRET} # shop\n"):
         for authorization in (None, "Bearer ", "Bearer None", f"Bearer {SECRET}"):
             assert app.call("DELETE", authorization=authorization)[0] == 403
         monkeypatch.setenv("RINGPOST_HANDOFF_SECRET", value)

@@ -1,16 +1,18 @@
 """Tests token signing and request verification against a real node."""
 
+import base64
 import json
 import subprocess
 from pathlib import Path
 
 import httpx
+import jwt
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
 from support import BINARY, ENVIRONMENT, SECRET, TIMEOUT_S, cluster, fails, server, signed, until
 
-from ringpost import sign_token, verify_callback, verify_events
+from ringpost import Backend, sign_token, verify_callback, verify_events
 from ringpost.webhook_types import Event
 
 OTHER_SECRET = "A" * 44
@@ -56,6 +58,58 @@ def test_verifies_callbacks_and_events_with_any_listed_secret(tmp_path: Path) ->
         subprocess.run(command, env={**ENVIRONMENT, "RINGPOST_TOKEN": token}, check=True, timeout=TIMEOUT_S)
         event = until(lambda: events)[0]
     assert event["type"] == "message" and event["body"] == "KÜCHE"
+
+
+def files_of(text: str) -> list[str]:
+    """Returns the ways to save a secret, as in the tests of src/base/util/key_file.rs."""
+    return [
+        f"\n \t {text} \r\n\r\n",
+        f"\ufeff# generated\n\ufeff{text}\n",
+        f"  # indented\n#retired\n{text}\n####\n",
+        f"{text} # production # since May\r\n",
+        f"# cl\ufffd in Latin-1\n{text}\t#production",
+    ]
+
+
+def test_signs_with_the_secret_that_a_node_reads_from_the_file() -> None:
+    key = f"a#b {SECRET}".encode()
+    cases: list[tuple[str | bytes, bytes]] = [(file, key) for file in files_of(key.decode())]
+    cases.append((b"# cl\xe9\n" + key, key))
+    cases += [(raw + b"\n", raw) for raw in (b" \x9c\n#" + key, b"\x00\n" + key + b"\x0b")]
+    for file, expected in cases:
+        assert jwt.decode(sign_token({"sub": "ann"}, file), expected, ["HS256"])["sub"] == "ann"
+    for file in (f"# {SECRET}", f"short # {SECRET}", f"{SECRET}\n{SECRET}"):
+        with pytest.raises(ValueError, match="the key must"):
+            sign_token({"sub": "ann"}, file)
+    private = Ed25519PrivateKey.generate()
+    pem = private.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()).decode()
+    assert jwt.decode(sign_token({"sub": "ann"}, f"\ufeff# May\n{pem}", alg="EdDSA"), private.public_key(), ["EdDSA"])
+
+
+def test_verifies_with_the_secret_that_a_node_reads_from_the_file() -> None:
+    body, secret = json.dumps({"events": []}), base64.b64encode(bytes(range(64))).decode()
+    for text in [secret, *(f"whsec_{secret[:width]}\n{secret[width:]}" for width in (64, 76))]:
+        for file in files_of(text):
+            assert verify_events(body, signed(body, secret), file) == []
+    for file in (f"# {secret}", "AAAA\nAAAA", ("A" * 64 + "\n") * 2):
+        with pytest.raises(ValueError, match="secret"):
+            verify_events(body, signed(body, secret), file)
+
+
+def test_sends_the_first_api_key_of_a_file_without_its_scope() -> None:
+    sent: list[str] = []
+
+    def handle(request: httpx.Request) -> httpx.Response:
+        sent.append(request.headers["authorization"])
+        return httpx.Response(200, json={})
+
+    with server(handle) as url:
+        for file in files_of("a#b") + files_of("a#b read-only\nsecond"):
+            with Backend(url, api_key=file) as backend:
+                backend.cluster()
+        with pytest.raises(ValueError, match="api_key"):
+            Backend(url, api_key="# retired")
+    assert sent == ["Bearer a#b"] * 10
 
 
 def test_rejects_forged_expired_or_misdirected_requests() -> None:

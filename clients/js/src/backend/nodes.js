@@ -2,6 +2,7 @@
 
 import { createBackoff } from "../backoff.js";
 import { errorFromWire, RingpostError } from "../errors.js";
+import { secretsOf } from "../secrets.js";
 import { sleep } from "./sleep.js";
 
 /** @import { BackendOptions, CallOptions } from "../../backend.d.ts" */
@@ -58,11 +59,13 @@ export class Nodes {
         `timeoutMs must be positive, and attemptTimeoutMs at least ${ATTEMPT_MS_MIN}`,
       );
     }
+    // A scope may follow the key.
+    const key = secretsOf(apiKey)[0]?.split(/\s/)[0] ?? "";
     // Validate the key here, because the platform's invalid header error would leak it.
-    if (/[^ -~]/.test(apiKey?.trim() ?? "")) {
-      throw new RingpostError("bad_request", "apiKey must be one line of ASCII");
+    if (apiKey?.trim() && !/^[!-~]+$/.test(key)) {
+      throw new RingpostError("bad_request", "apiKey must contain a key of visible ASCII");
     }
-    this.#authorization = apiKey && `Bearer ${apiKey.trim()}`;
+    this.#authorization = key ? `Bearer ${key}` : undefined;
     this.#timeoutMs = timeoutMs;
     this.#attemptMs = Math.min(attemptTimeoutMs, TIMER_MS_MAX);
     this.#fetch = fetch;

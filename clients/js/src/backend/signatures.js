@@ -4,6 +4,7 @@
 // inside `try`, so that bundlers include the package if it is installed and tolerate its absence.
 
 import { RingpostError } from "../errors.js";
+import { secretsOf } from "../secrets.js";
 
 /** @import * as Api from "../../backend.d.ts" */
 
@@ -43,13 +44,15 @@ export async function signToken(claims, key, { expiresInS = 3600, alg = "HS256",
   const iat = Math.floor(Date.now() / 1000);
   const token = new jose.SignJWT({ iat, ...claims, exp: Number(claims.exp ?? iat + expiresInS) });
   token.setProtectedHeader({ alg, kid, typ: "JWT" });
-  if (!alg.startsWith("HS")) return token.sign(await jose.importPKCS8(key, alg));
-  // Match the nodes, which ignore trailing whitespace in the secret file.
-  const secret = new TextEncoder().encode(key?.replace(/[ \t\f\r\n]+$/, ""));
-  if (secret.length < SECRET_BYTES_MIN || key.startsWith("-----BEGIN")) {
+  const lines = secretsOf(key);
+  if (!alg.startsWith("HS")) return token.sign(await jose.importPKCS8(lines.join("\n"), alg));
+  // To a node, a file with control characters is raw bytes, which have no lines or comments.
+  const texts = /[\0-\b\v\x0e-\x1f\x7f]/.test(key) ? [key.replace(/[ \t\f\r\n]+$/, "")] : lines;
+  const secret = new TextEncoder().encode(texts[0]);
+  if (texts.length > 1 || secret.length < SECRET_BYTES_MIN || texts[0].startsWith("-----BEGIN")) {
     throw new RingpostError(
       "bad_request",
-      `expected a secret of at least ${SECRET_BYTES_MIN} bytes, or a private key with its alg`,
+      `expected one secret of at least ${SECRET_BYTES_MIN} bytes, or a private key with its alg`,
     );
   }
   return token.sign(secret);
@@ -107,13 +110,9 @@ async function verifiersOf(secrets) {
   } catch (cause) {
     throw missingPackage("standardwebhooks", cause);
   }
-  // Nodes accept multi-line and unpadded base64, but the library does not.
-  const canonical = (/** @type {string} */ secret) =>
-    btoa(atob(secret.trim().replace(/^whsec_/, "")));
   try {
-    if (secrets.length > 0 && secrets.every(canonical)) {
-      return secrets.map((secret) => new library.Webhook(canonical(secret)));
-    }
+    const keys = secrets.map(webhookKeyOf);
+    if (keys.length > 0 && keys.every(Boolean)) return keys.map((key) => new library.Webhook(key));
   } catch {
     // Discard the original error, which might contain the secret.
   }
@@ -121,6 +120,19 @@ async function verifiersOf(secrets) {
     "bad_request",
     "each secret must be the base64 contents of a --webhook-secret-file",
   );
+}
+
+/**
+ * Returns a file's secret as padded base64, or an empty string unless it has exactly one. Several
+ * lines are one secret only if they are wrapped as `openssl` or `base64` does it.
+ * @param {string} file
+ */
+function webhookKeyOf(file) {
+  const lines = secretsOf(file).map((line, index) => (index ? line : line.replace(/^whsec_/, "")));
+  const last = lines.pop() ?? "";
+  const fits = (/** @type {number} */ width) =>
+    last.length < width && lines.every(({ length }) => length === width);
+  return !lines.length || fits(64) || fits(76) ? btoa(atob(lines.join("") + last)) : "";
 }
 
 /**

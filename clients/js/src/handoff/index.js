@@ -3,6 +3,8 @@
 import { hash, timingSafeEqual } from "node:crypto";
 import { buffer } from "node:stream/consumers";
 
+import { secretsOf } from "../secrets.js";
+
 /** @import { IncomingMessage } from "node:http" */
 /** @import * as Api from "../../handoff.d.ts" */
 /** @typedef {{ status: number, body?: Api.State }} Answer */
@@ -74,8 +76,9 @@ export function createHandoff({ release, restore, secret }) {
    */
   async function answer(request) {
     const { method, headers } = request;
-    const expected = (secret ?? process.env.RINGPOST_HANDOFF_SECRET)?.trim();
+    const [expected, second] = secretsOf(secret ?? process.env.RINGPOST_HANDOFF_SECRET);
     if (!expected) return { status: 403, body: "RINGPOST_HANDOFF_SECRET is not set" };
+    if (second) return { status: 403, body: "RINGPOST_HANDOFF_SECRET has more than one secret" };
     if (!matches(headers.authorization ?? "", `Bearer ${expected}`)) return { status: 403 };
     if (method !== "DELETE" && method !== "PUT") return { status: 405 };
     const header = headers["ringpost-key"];

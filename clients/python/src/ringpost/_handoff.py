@@ -1,4 +1,4 @@
-"""The route that `ringpost proxy --handoff-path` calls. It uses only the standard library."""
+"""The route that `ringpost proxy --handoff-path` calls. It needs no other package."""
 
 import asyncio
 import hmac
@@ -8,6 +8,8 @@ from collections.abc import Awaitable, Callable, MutableMapping
 from typing import Any
 from urllib.parse import unquote_to_bytes
 from weakref import WeakValueDictionary
+
+from ._secrets import secrets_of
 
 # Frameworks each have their own types for ASGI's dicts, and only `Any` accepts them all.
 App = Callable[[Any, Any, Any], Awaitable[None]]
@@ -63,10 +65,12 @@ class HandoffMiddleware:
         await send({"type": "http.response.body", "body": body})
 
     async def _answer(self, method: str, headers: dict[bytes, bytes], receive: Receive) -> tuple[int, bytes]:
-        secret = (os.environ.get("RINGPOST_HANDOFF_SECRET", "") if self._secret is None else self._secret).strip()
-        if not secret:
+        secrets = secrets_of(os.environ.get("RINGPOST_HANDOFF_SECRET", "") if self._secret is None else self._secret)
+        if not secrets:
             return 403, b"RINGPOST_HANDOFF_SECRET is not set"
-        if not hmac.compare_digest(headers.get(b"authorization", b""), f"Bearer {secret}".encode()):
+        if len(secrets) > 1:
+            return 403, b"RINGPOST_HANDOFF_SECRET has more than one secret"
+        if not hmac.compare_digest(headers.get(b"authorization", b""), f"Bearer {secrets[0]}".encode()):
             return 403, b""
         if method not in ("DELETE", "PUT"):
             return 405, b""

@@ -1,9 +1,12 @@
 """Signs the JWTs that clients authenticate with."""
 
+import re
 import time
 from collections.abc import Mapping
 
 import jwt
+
+from ._secrets import secrets_of
 
 # Nodes reject shorter secrets.
 SECRET_BYTES_MIN = 32
@@ -29,10 +32,18 @@ def sign_token(
         kid: Identifies the key among those in `--jwt-keys`.
 
     Raises:
-        ValueError: `sub` is missing, or the key is shorter than 32 bytes.
+        ValueError: `sub` is missing, or the key is shorter than 32 bytes or has several secrets.
     """
-    # Nodes also strip trailing whitespace from a secret.
-    key = (key.encode() if isinstance(key, str) else key).rstrip()
+    file = key.encode() if isinstance(key, str) else key
+    text = file.decode(errors="replace")
+    lines = secrets_of(text)
+    if re.search(r"[\x00-\x08\x0b\x0e-\x1f\x7f]", text) or "\ufffd" in "".join(lines):
+        # Raw bytes have no lines or comments.
+        key = file.rstrip(b" \t\n\f\r")
+    elif len(lines) > 1 and alg.startswith("HS"):
+        raise ValueError("the key must be one secret on one line, or a private key with its alg")
+    else:
+        key = "\n".join(lines).encode()
     if len(key) < SECRET_BYTES_MIN:
         raise ValueError(f"the key must be at least {SECRET_BYTES_MIN} bytes")
     if claims.get("sub") is None:

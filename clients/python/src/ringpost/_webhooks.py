@@ -7,6 +7,7 @@ from typing import Any, Protocol, cast
 from standardwebhooks import Webhook, WebhookVerificationError
 
 from ._error import RingpostError
+from ._secrets import secrets_of
 from .webhook_types import Callback, Event
 
 
@@ -29,7 +30,7 @@ def verify_events(body: bytes | str, headers: Headers, secrets: str | Sequence[s
     Raises:
         RingpostError: `unauthorized` if the signature matches no secret, the timestamp is off by
             more than 5 minutes, or the body has no `events` field. Respond with status 401.
-        ValueError: A secret is missing or is not base64.
+        ValueError: A secret is missing or is not base64, or one string has several.
     """
     return cast(list[Event], verify_request(body, headers, secrets, "events")["events"])
 
@@ -42,9 +43,17 @@ def verify_callback(body: bytes | str, headers: Headers, secrets: str | Sequence
     return cast(Callback, verify_request(body, headers, secrets, "action"))
 
 
+def webhook_key_of(file: str) -> str:
+    """Returns a file's secret. Several lines are one only if wrapped as `openssl` or `base64` does it."""
+    *full, last = "\n".join(secrets_of(file)).removeprefix("whsec_").split("\n")
+    if full and not any(len(last) < width and all(len(line) == width for line in full) for width in (64, 76)):
+        raise ValueError("a webhook secret has a second secret after it: pass several as a list")
+    return "".join(full) + last
+
+
 def verify_request(body: bytes | str, headers: Headers, secrets: str | Sequence[str], field: str) -> dict[str, Any]:
     texts = [secrets] if isinstance(secrets, str) else secrets
-    keys = ["".join(text.split()).removeprefix("whsec_") for text in texts]
+    keys = [webhook_key_of(text) for text in texts]
     # The base64 decoder skips invalid characters, so a malformed secret could produce an empty key.
     if not keys or not all(re.fullmatch("[A-Za-z0-9+/]+=*", key) for key in keys):
         raise ValueError("the webhook secret is missing, or is not base64")

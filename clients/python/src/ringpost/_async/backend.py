@@ -35,7 +35,7 @@ class AsyncBackend:
     Args:
         nodes: Admin URLs, such as `http://10.0.0.1:7201`. Calls go to the first node until it
             fails, and then to the next.
-        api_key: A key from `--api-keys-file`.
+        api_key: A key from `--api-keys-file`, or the contents of such a file, whose first key is used.
         timeout_s: Total time allowed for a call, including retries. Keep it below
             `--dedupe-window`.
         attempt_timeout_s: How long to wait for an unresponsive node before failing over. Must be at

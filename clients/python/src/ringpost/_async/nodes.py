@@ -10,6 +10,7 @@ import httpx
 from .._error import RingpostError
 from .._http import Call, parse_receipts, response_error, transport_error
 from .._retries import RETRYABLE_CODES, Deadline, Outgoing, errors_of, rounds
+from .._secrets import secrets_of
 from .._tasks import Background, Local, sleep
 from .pool import Pool, default_http
 
@@ -37,10 +38,12 @@ class Nodes:
             raise ValueError("nodes must be admin URLs, such as http://10.0.0.1:7201")
         if attempt_timeout_s < ATTEMPT_TIMEOUT_MIN_S:
             raise ValueError(f"attempt_timeout_s must be at least {ATTEMPT_TIMEOUT_MIN_S}")
-        key = (api_key or "").strip()
+        file = (api_key or "").strip()
+        # A scope may follow the key.
+        key = next((line.split()[0] for line in secrets_of(file)), "")
         # Validate the key here, because httpx would include it in its error message.
-        if not (key.isascii() and key.isprintable()):
-            raise ValueError("api_key must be a single line of ASCII")
+        if file and not (key and key.isascii() and key.isprintable()):
+            raise ValueError("api_key must contain a key of visible ASCII")
         self.urls = [url.rstrip("/") for url in urls]
         self._current = 0
         self._headers = {"Authorization": f"Bearer {key}"} if key else {}
