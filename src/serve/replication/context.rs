@@ -137,6 +137,7 @@ impl<'a> Context<'a> {
             incarnations: &self.placement.incarnations,
             missing: &self.placement.missing,
             has_quorum: self.has_quorum,
+            disk: self.disk,
             awaits_leases: self.placement.awaits_leases,
             preference,
             zones: &self.placement.zones,

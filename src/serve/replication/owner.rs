@@ -22,7 +22,7 @@ use crate::replica_set::{ReplicaSetInputs, next_replica_set};
 use crate::retained::RetainedOperation;
 use crate::snapshot::{ChunkSpace, TransferStart};
 use crate::state_machine::{CursorOf, Millis, Operation as _, StateMachine};
-use crate::step::{Members, Output, Step};
+use crate::step::{LocalDisk, Members, Output, Step};
 use crate::waiters::Waiter;
 
 /// How long to wait before retrying an unresponsive follower.
@@ -408,6 +408,13 @@ impl<S: StateMachine, T> Owner<S, T> {
         let confirmed = confirmed.unwrap_or(self.round);
         if let Some((_, sent_ms)) = self.timed_round.take_if(|(round, _)| *round <= confirmed) {
             self.confirmed_ms = Some(sent_ms);
+        }
+        if step.disk == LocalDisk::Rejecting {
+            // These writes cannot commit for now, and must not hold up the reads behind them.
+            let waiters = std::mem::take(&mut self.waiters).into_iter();
+            let (stuck, others): (VecDeque<_>, _) = waiters.partition(|it| it.last > committed);
+            self.waiters = others;
+            step.out.extend(stuck.into_iter().map(Waiter::abandon));
         }
         let is_done = |waiter: &Waiter<T>| waiter.last <= committed && waiter.round <= confirmed;
         while self.waiters.front().is_some_and(is_done) {

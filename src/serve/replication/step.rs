@@ -60,6 +60,7 @@ pub struct Members<'a> {
     pub missing: &'a [DirectoryId],
     /// This node holds a lease and can reach a quorum. Otherwise, it commits and confirms nothing.
     pub has_quorum: bool,
+    pub disk: LocalDisk,
     /// An incarnation that is gone may still be running under its lease (rule 11).
     pub awaits_leases: bool,
     /// The live members in ring order for this partition. Draining members come last, and are

@@ -179,6 +179,7 @@ impl Placement {
     pub fn members(&self, partition: PartitionId, moment: Moment) -> Members<'_> {
         Members {
             now: moment.now,
+            disk: ringpost_replication::LocalDisk::Normal,
             map: self.map,
             me: self.me,
             incarnations: &self.incarnations,

@@ -140,6 +140,8 @@ fn a_node_with_a_full_disk_accepts_only_what_it_has_stored() {
         !is_accepted && node.metric("ringpost_disk_failed") == 1
     });
     assert!((1..65).contains(&accepted), "{accepted}");
+    let page = node.call_admin("GET", "/v1/rooms/team/messages?limit=1", "");
+    assert_eq!(page["messages"][0]["from"], "ann", "reads still work");
 
     node.signal(Signal::Kill);
     node.runner.clear();
