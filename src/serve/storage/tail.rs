@@ -81,6 +81,8 @@ impl Tail {
             },
             has_erased: false,
         });
+        // A write that was requested while no file was open has done nothing.
+        self.journal.request(Durability::Written);
     }
 
     /// Notes that checkpoints have replaced all records that were missing before this file.

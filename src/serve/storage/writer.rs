@@ -147,6 +147,7 @@ impl JournalWriter {
     /// Commits a batch of pending changes, then runs one compaction step.
     async fn step(&self) -> io::Result<Commit> {
         let commit = self.with_disk(Disk::commit).await?;
+        self.handle.wake_writer();
         if let Some(count) = commit.synced {
             self.confirm(count);
         }
