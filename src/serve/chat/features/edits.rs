@@ -39,6 +39,7 @@ use ringpost_replication::Offset;
 use crate::features::reactions;
 use crate::model::message::NO_BODY;
 use crate::model::meta::NO_ID;
+use crate::model::stream::Pins;
 use crate::model::{
     ChangeKind, Entry, Key, Message, MessageKey, MessageName, Meta, Operation, Value, Version,
     size_of_row,
@@ -131,6 +132,8 @@ pub(super) fn admit(
         return Err(Outcome::Busy);
     }
     match kind {
+        // This delete frees pinned memory on the node, whoever has sent the message.
+        Some(ChangeKind::Delete) if stream.pins == Pins::All && !entry.is_loaded() => {}
         // These deletes free nothing in the user's account, so their tombstones must fit.
         Some(ChangeKind::Delete) if entry.message.is_from_backend() || entry.is_loaded() => {
             let name = Key::Message(MessageName::new(entry.message.from(), entry.message.id()));

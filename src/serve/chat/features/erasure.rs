@@ -19,7 +19,8 @@ use crate::model::{
 use crate::transaction::command::Command;
 use crate::transaction::{Event, FollowUp, Mode, Transaction};
 
-/// Sender tombstones may exceed the node's budget by 1/16.
+/// However full a node is, 1/16 of its budget, divided among the partitions, is available for sender
+/// tombstones.
 const SENT_RESERVE: usize = 16;
 
 /// The messages that a tombstone covers.
@@ -277,15 +278,12 @@ pub fn remove_messages(
 
 /// Checks whether there is memory for a tombstone that frees nothing.
 fn admit_tombstone(tx: &Transaction<'_>, stream: &StreamKey, key: &Key) -> Result<(), Outcome> {
-    let bytes = tx.replica().budget().usage().pinned + size_of_row(stream, key, &Value::Removed);
+    let bytes = size_of_row(stream, key, &Value::Removed);
     let bytes_max = tx.ctx.config.node_bytes_max;
     // The search that follows a sender tombstone may free a lot, so even a full node accepts one.
-    let reserve = if *key == Key::Sent {
-        bytes_max / SENT_RESERVE
-    } else {
-        0
-    };
-    (bytes <= bytes_max.saturating_add(reserve))
+    let reserve = bytes_max / SENT_RESERVE / usize::from(tx.ctx.view.partitions.count());
+    let is_reserved = *key == Key::Sent && tx.replica().rows().tombstone_count() * bytes <= reserve;
+    (is_reserved || tx.replica().budget().usage().pinned + bytes <= bytes_max)
         .then_some(())
         .ok_or(Outcome::NodeFull)
 }
