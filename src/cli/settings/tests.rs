@@ -106,7 +106,7 @@ fn inbox_settings_come_from_flags_and_the_file() {
     let inbox = InboxConfig {
         messages_max: 7,
         bytes_max: 70_000,
-        age_max: Duration::from_hours(30 * 24),
+        age_max: Some(Duration::from_hours(30 * 24)),
         dedupe_window: Duration::from_mins(30),
         dedupe_ids_max: 9,
         node_bytes_max: 80_000,
