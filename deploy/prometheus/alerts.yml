@@ -192,6 +192,33 @@ groups:
 
   - name: ringpost-node
     rules:
+      - alert: RingpostStorageFilling
+        expr: ringpost_pinned_bytes > 0.7 * ringpost_inbox_limit_bytes
+        labels:
+          severity: warning
+        annotations:
+          summary: "Over 70% of the memory for messages on {{ $labels.instance }} cannot be evicted"
+          description: "At 90%, the node rejects new messages. Set --archive or a retention, or add memory."
+          runbook_url: docs/reference/alerts.md#alert-ringpoststoragefilling
+
+      - alert: RingpostStorageFull
+        expr: ringpost_pinned_bytes > 0.88 * ringpost_inbox_limit_bytes
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} has no memory left for messages"
+          description: "It keeps what it has, and rejects new messages. Set --archive or a retention, or add memory."
+          runbook_url: docs/reference/alerts.md#alert-ringpoststoragefull
+
+      - alert: RingpostQuotaFilling
+        expr: ringpost_users_near_quota > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "Users have filled over 70% of their memory quota on {{ $labels.instance }}"
+          description: "At 100%, their messages are rejected. Set --archive or a retention, or add memory."
+          runbook_url: docs/reference/alerts.md#alert-ringpostquotafilling
+
       - alert: RingpostOverConnectionLimit
         expr: increase(ringpost_connections_over_limit_total[2m]) > 0
         for: 5m
@@ -287,7 +314,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} cannot use its data directory"
-          description: "The disk is full, failing or corrupted. Messages may not survive a restart of all nodes."
+          description: "The disk is full, failing or corrupted. The node stores nothing until it can write again."
           runbook_url: docs/reference/alerts.md#alert-ringpostdiskerrors
 
       - alert: RingpostNetworkStalled
@@ -364,7 +391,7 @@ groups:
           severity: warning
         annotations:
           summary: "The archive is behind: an event on {{ $labels.instance }} has waited {{ $value | humanizeDuration }}"
-          description: "The database is unreachable or too slow. As the backlog nears --max-feed-quota, writes to conversations fail, starting with the busiest senders."
+          description: "The database is unreachable or too slow. As the backlog nears --max-feed-quota, stored messages are rejected, starting with the busiest senders."
           runbook_url: docs/reference/alerts.md#alert-ringpostarchivelags
 
       - alert: RingpostArchiveLostWrites
@@ -393,7 +420,7 @@ groups:
           severity: warning
         annotations:
           summary: "Conversations on {{ $labels.instance }} are losing their oldest messages"
-          description: "They have reached an age or size limit, or memory is low, and there is no archive."
+          description: "They have reached an age or size limit that you have set, and there is no archive."
           runbook_url: docs/reference/alerts.md#alert-ringposthistorydropped
 
       - alert: RingpostFeedGap

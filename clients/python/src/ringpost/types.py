@@ -660,6 +660,7 @@ class BackupParametersQuery(TypedDict):
     archive: NotRequired[bool]
     export: NotRequired[bool]
     room: NotRequired[Name]
+    user: NotRequired[Name]
 
 
 class BootstrapParametersQuery(TypedDict):

@@ -3274,6 +3274,8 @@ export interface operations {
                 export?: boolean;
                 /** @description Export only this room. Requires `export`. */
                 room?: components["schemas"]["Name"];
+                /** @description Also report what the access rules hide of the room from this member. Requires `room`. */
+                user?: components["schemas"]["Name"];
             };
             header?: never;
             path?: never;
@@ -3378,7 +3380,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `not_allowed`: the cluster is not empty, or the step is out of order. */
+            /** @description `not_allowed`: the cluster is not empty or would drop messages, or the step is out of order. */
             409: {
                 headers: {
                     [name: string]: unknown;
