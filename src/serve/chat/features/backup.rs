@@ -24,11 +24,10 @@ use ringpost_common::id::StreamKey;
 use ringpost_replication::{Millis, Offset};
 
 use self::recall::{Namesakes, Recalled, Recollection};
-pub use self::receipts::Receipt;
 use self::saved::ITEM_BYTES;
 pub use self::saved::{
-    Bookmark, Content, Cursor, Part, RestorePart, SAVED_BYTES, SavedMessage, SavedRow, SavedStream,
-    Section, Skipped,
+    Bookmark, Content, Cursor, Part, Receipt, RestorePart, SAVED_BYTES, SavedMessage, SavedRow,
+    SavedStream, Section, Skipped,
 };
 use crate::features::{archive_sync, edits, erasure, events, feed, passivation, retention, tally};
 use crate::model::limits::{Author, ENTRY_BYTES, ID_BYTES, STREAM_BYTES};

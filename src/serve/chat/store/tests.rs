@@ -539,7 +539,13 @@ fn an_owner_with_a_slow_disk_throttles_only_the_flooding_sender() {
         let from = UserId::new(from).unwrap();
         let inbox = StreamKey::Inbox(UserId::new(&format!("user{number}")).unwrap());
         let message = Message::new(&from, "m", &"1".repeat(100_000), 0, false);
-        store.append(&world.context(), &inbox, vec![message]);
+        let batch = Batch {
+            stream: &inbox,
+            messages: vec![message],
+            previous: None,
+            condition: SendCondition::Always,
+        };
+        store.send(&world.context(), batch, None);
         let replica = store
             .partitions()
             .of(world.context().partition(&inbox))

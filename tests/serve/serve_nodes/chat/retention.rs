@@ -114,7 +114,11 @@ fn a_node_that_conversations_fill_alerts_rejects_messages_and_loses_none() {
         node.call_admin("GET", "/v1/users/ann", "")["inbox"]["waiting"] == 0
     });
     for target in ["0", "4"] {
-        let deleted = post(node, 0, json!({"type": "delete", "target": target}));
+        let deleted = post(
+            node,
+            0,
+            json!({"type": "delete", "id": format!("undo{target}"), "target": target}),
+        );
         assert_eq!(deleted["status"], "accepted", "{deleted}");
     }
     wait_until(scaled(TIMEOUT), "the deletes make room", || {
@@ -178,8 +182,7 @@ fn a_long_conversation_continues_on_the_next_owner() {
         let receipt = post_long(&cluster.nodes[0], 0, &number.to_string());
         assert_eq!(receipt["status"], "accepted", "{receipt}");
     }
-    let room = cluster.nodes[0].call_admin("GET", "/v1/rooms/r0", "");
-    let owner = cluster.index_of(&room["owner"]).expect("an owner");
+    let owner = cluster.owner("r0");
     cluster.signal(&[owner], Signal::Kill);
     let node = &cluster.nodes[(owner + 1) % 3];
     wait_until(scaled(Duration::from_secs(30)), "the room is back", || {
@@ -194,10 +197,7 @@ fn owners_reject_messages_once_their_replicas_overfill_a_smaller_node() {
     cluster.nodes[1].args.push(SMALL.to_owned());
     let cluster = cluster.started();
     let node = &cluster.nodes[0];
-    let is_owned = |room: &usize| {
-        let room = node.call_admin("GET", &format!("/v1/rooms/r{room}"), "");
-        cluster.index_of(&room["owner"]) == Some(0)
-    };
+    let is_owned = |room: &usize| cluster.owner(&format!("r{room}")) == 0;
     let room = (0..100).find(is_owned).expect("a room of the larger node");
     call(
         node,
@@ -208,7 +208,9 @@ fn owners_reject_messages_once_their_replicas_overfill_a_smaller_node() {
     for number in 0..75 {
         post_long(node, room, &number.to_string());
     }
+    let mut ids = 100..;
     wait_until(scaled(TIMEOUT), "the owner rejects messages", || {
-        post(node, room, json!({"body": 1}))["error"]["code"] == "inbox_full"
+        let id = ids.next().unwrap().to_string();
+        post(node, room, json!({"id": id, "body": 1}))["error"]["code"] == "inbox_full"
     });
 }

@@ -9,26 +9,10 @@ use ringpost_common::id::StreamKey;
 use ringpost_replication::Offset;
 
 use super::recall::Recalled;
-use super::saved::SavedRow;
+use super::saved::{Receipt, SavedRow};
 use crate::features::events;
-use crate::model::{
-    MembershipRecord, Message, MessageName, MessageRecord, Operation, Value, Version, Versioned,
-};
+use crate::model::{MembershipRecord, MessageRecord, Operation, Value, Version, Versioned};
 use crate::state::Replica;
-
-/// The last message that a member has marked as read.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Receipt {
-    pub version: Version,
-    pub name: MessageName,
-}
-
-impl Receipt {
-    fn of(message: &Message, version: Version) -> Self {
-        let name = MessageName::new(message.from(), message.id());
-        Self { version, name }
-    }
-}
 
 /// What a replica knows of a member's receipt.
 #[derive(Debug, Default)]

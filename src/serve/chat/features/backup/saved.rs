@@ -6,8 +6,9 @@ use ringpost_cluster::ring::PartitionId;
 use ringpost_common::id::{StreamKey, UserId};
 use ringpost_replication::{Offset, Position};
 
-use super::receipts::Receipt;
-use crate::model::{Key, Message, Number, Reactions, SortKey, Version, Versioned, size_of_row};
+use crate::model::{
+    Key, Message, MessageName, Number, Reactions, SortKey, Version, Versioned, size_of_row,
+};
 
 /// Target size of a part, in bytes. It bounds how long saving or restoring one locks a shard.
 pub const SAVED_BYTES: usize = 128 * 1024;
@@ -25,6 +26,20 @@ pub struct SavedMessage {
     pub is_acked: bool,
     pub number: Number,
     pub reactions: Reactions,
+}
+
+/// The last message that a member has marked as read.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Receipt {
+    pub version: Version,
+    pub name: MessageName,
+}
+
+impl Receipt {
+    pub(super) fn of(message: &Message, version: Version) -> Self {
+        let name = MessageName::new(message.from(), message.id());
+        Self { version, name }
+    }
 }
 
 /// A row in a backup.
