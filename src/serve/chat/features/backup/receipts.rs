@@ -11,7 +11,7 @@ use ringpost_replication::Offset;
 use super::recall::Recalled;
 use super::saved::{Receipt, SavedRow};
 use crate::features::events;
-use crate::model::{MembershipRecord, MessageRecord, Operation, Value, Version, Versioned};
+use crate::model::{MembershipRecord, MessageRecord, Operation, Value, Versioned};
 use crate::state::Replica;
 
 /// What a replica knows of a member's receipt.
