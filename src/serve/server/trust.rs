@@ -77,37 +77,15 @@ impl Trust {
 }
 
 fn access(config: &Config, files: &mut Files) -> Loaded<Access> {
-    const NO_RULES: &str = "it is empty, or has only comments; to have no rules, write `room = []`";
     let is_open = config.insecure_users || config.insecure_optional_tokens;
     let clients_may_broadcast = config.clients_may_broadcast;
     let has_backend = config.access.url.is_some();
     let has_anonymous = config.users.anonymous;
-    let mut has_had_rules = false;
-    let mut parse = move |file: &[u8]| {
-        // A file is empty while it is being rewritten, and after a template has failed to render.
-        if key_file::document(file).is_empty() {
-            if has_had_rules {
-                return Err(NO_RULES.to_owned());
-            }
-            tracing::warn!("--access: {NO_RULES}");
-            return Ok(Rules::default());
-        }
-        let text = std::str::from_utf8(file).map_err(|_| "it is not UTF-8 text")?;
-        let rules = Rules::parse(text).map_err(|error| error.to_string())?;
-        if rules.needs_backend() && !has_backend {
-            return Err("a rule uses \"backend\", which requires --access-url".to_owned());
-        }
-        for warning in rules.warnings(has_anonymous) {
-            tracing::warn!("--access: {warning}");
-        }
-        has_had_rules = true;
-        Ok(rules)
-    };
     let file = config.access.rules.iter().map(|path| (RULES, path));
     files.load(file, move |files| {
         let rules = files
             .first()
-            .map(|file| file.parse(&mut parse))
+            .map(|file| file.parse(|bytes: &[u8]| parse_rules(bytes, has_backend, has_anonymous)))
             .transpose()?;
         Ok(Access {
             rules: rules.unwrap_or_default(),
@@ -115,6 +93,23 @@ fn access(config: &Config, files: &mut Files) -> Loaded<Access> {
             clients_may_broadcast,
         })
     })
+}
+
+fn parse_rules(file: &[u8], has_backend: bool, has_anonymous: bool) -> Result<Rules, String> {
+    const NO_RULES: &str = "it is empty, or has only comments; to have no rules, write `room = []`";
+    // A file is empty while it is being rewritten, and after a template has failed to render.
+    if key_file::document(file).is_empty() {
+        return Err(NO_RULES.to_owned());
+    }
+    let text = std::str::from_utf8(file).map_err(|_| "it is not UTF-8 text")?;
+    let rules = Rules::parse(text).map_err(|error| error.to_string())?;
+    if rules.needs_backend() && !has_backend {
+        return Err("a rule uses \"backend\", which requires --access-url".to_owned());
+    }
+    for warning in rules.warnings(has_anonymous) {
+        tracing::warn!("--access: {warning}");
+    }
+    Ok(rules)
 }
 
 fn backend_secret(config: &Config, files: &mut Files) -> Loaded<Vec<u8>> {
@@ -143,4 +138,18 @@ fn roots(config: &Config, files: &mut Files) -> Loaded<RootCertificates> {
         None => Ok(RootCertificates::system()),
         Some(file) => file.parse(RootCertificates::from_pem),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_without_rules_must_say_so() {
+        let parse = |text: &str| parse_rules(text.as_bytes(), false, false);
+        for text in ["", "\n", "# generated\n"] {
+            assert!(parse(text).unwrap_err().contains("`room = []`"), "{text:?}");
+        }
+        assert_eq!(parse("room = []"), Ok(Rules::default()));
+    }
 }

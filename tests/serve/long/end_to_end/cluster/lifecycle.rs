@@ -69,7 +69,7 @@ fn dropped_log_lines_are_counted() {
 
 #[test]
 fn sighup_reloads_files() {
-    let cluster = Cluster::reserve(1).with_rules("");
+    let cluster = Cluster::reserve(1).with_rules("room = []");
     let mut cluster = cluster.started();
     let (mut alice, _) = Client::welcomed(&cluster.nodes[0].url("alice"));
     cluster.write_rules("no TOML");

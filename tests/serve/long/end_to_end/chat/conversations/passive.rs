@@ -270,7 +270,7 @@ fn a_member_receives_only_the_activating_message() {
 
 #[test]
 fn a_passive_membership_grants_its_permissions() {
-    let chat = Chat::guarded(2, "");
+    let chat = Chat::guarded(2, "room = []");
     for room in [
         "send", "type", "join", "history", "presence", "prefs", "read",
     ] {
@@ -385,7 +385,7 @@ fn a_centrifugo_client_is_subscribed_to_its_recent_and_named_rooms() {
 
 #[test]
 fn a_centrifugo_client_recovers_a_message_that_was_passivated_while_it_was_away() {
-    let chat = Chat::guarded(2, "");
+    let chat = Chat::guarded(2, "room = []");
     chat.create("a");
     chat.wait_passive();
     let list = ok_no_body(&chat.cluster.nodes[0], "GET", "users/ann/rooms");

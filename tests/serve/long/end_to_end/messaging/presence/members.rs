@@ -20,7 +20,7 @@ impl Chat {
         let issuer = Issuer::new("k");
         let keys = KeyFile::of(&[&issuer]);
         let cluster = Cluster::reserve(nodes).with(&["--jwt-keys", keys.name()]);
-        let cluster = cluster.with_rules("").started();
+        let cluster = cluster.with_rules("room = []").started();
         for (room, users) in rooms.as_object().expect("rooms by name") {
             for user in users.as_array().expect("a list of users") {
                 let user = user.as_str().expect("a user ID");
