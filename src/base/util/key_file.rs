@@ -25,6 +25,8 @@ pub enum SecretError {
     NotForHeader { line: usize },
     #[error("line {line} is a second secret, but the file must have only one, on a single line")]
     SecondSecret { line: usize },
+    #[error("line {line} looks like a comment, but only those that start with # are")]
+    ForeignComment { line: usize },
 }
 
 /// One line of a file of secrets. Does not implement [`std::fmt::Debug`], so that it cannot be
@@ -98,8 +100,14 @@ pub fn secrets(file: &[u8]) -> Result<Vec<Secret>, SecretError> {
     let secrets: Vec<_> = lines(file).into_iter().map(without_comment).collect();
     let is_control = |byte: &u8| byte.is_ascii_control() && !byte.is_ascii_whitespace();
     let is_garbled = |secret: &Secret| secret.text.contains(char::REPLACEMENT_CHARACTER);
+    let is_comment = |secret: &&Secret| {
+        let has_marker = ["//", "/*", ";", "--", "<!--"].map(|it| secret.text.starts_with(it));
+        has_marker.contains(&true) && secret.text.contains(' ')
+    };
     if file.iter().any(is_control) || secrets.iter().any(is_garbled) {
         Err(SecretError::NotText)
+    } else if let Some(comment) = secrets.iter().find(is_comment) {
+        Err(SecretError::ForeignComment { line: comment.line })
     } else if secrets.is_empty() {
         Err(SecretError::Empty)
     } else {
@@ -143,6 +151,15 @@ mod tests {
 
     fn utf16(text: &str) -> Vec<u8> {
         text.encode_utf16().flat_map(u16::to_le_bytes).collect()
+    }
+
+    #[test]
+    fn another_languages_comment_is_not_taken_for_a_secret() {
+        for comment in ["// do not share", "; generated", "-- the key"] {
+            let error = secrets(format!("{comment}\nsecret").as_bytes()).err();
+            assert_eq!(error, Some(SecretError::ForeignComment { line: 1 }));
+        }
+        assert!(secrets(b"//8AAA==").is_ok());
     }
 
     #[test]
