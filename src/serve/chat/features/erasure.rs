@@ -19,8 +19,7 @@ use crate::model::{
 use crate::transaction::command::Command;
 use crate::transaction::{Event, FollowUp, Mode, Transaction};
 
-/// However full a node is, 1/16 of its budget, divided among the partitions, is available for sender
-/// tombstones.
+/// Sender tombstones may exceed the node's budget by 1/16.
 const SENT_RESERVE: usize = 16;
 
 /// The messages that a tombstone covers.
@@ -280,10 +279,12 @@ pub fn remove_messages(
 fn admit_tombstone(tx: &Transaction<'_>, stream: &StreamKey, key: &Key) -> Result<(), Outcome> {
     let bytes = size_of_row(stream, key, &Value::Removed);
     let bytes_max = tx.ctx.config.node_bytes_max;
+    let excess = (tx.replica().budget().usage().pinned + bytes).saturating_sub(bytes_max);
     // The search that follows a sender tombstone may free a lot, so even a full node accepts one.
-    let reserve = bytes_max / SENT_RESERVE / usize::from(tx.ctx.view.partitions.count());
-    let is_reserved = *key == Key::Sent && tx.replica().rows().tombstone_count() * bytes <= reserve;
-    (is_reserved || tx.replica().budget().usage().pinned + bytes <= bytes_max)
+    // If replicas have overfilled the node, only the tombstones themselves count.
+    let partitions = usize::from(tx.ctx.view.partitions.count());
+    let in_tombstones = tx.replica().rows().tombstone_count() * bytes * partitions;
+    (excess == 0 || *key == Key::Sent && excess.min(in_tombstones) <= bytes_max / SENT_RESERVE)
         .then_some(())
         .ok_or(Outcome::NodeFull)
 }

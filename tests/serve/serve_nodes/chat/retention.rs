@@ -127,6 +127,17 @@ fn a_node_that_conversations_fill_alerts_rejects_messages_and_loses_none() {
 }
 
 #[test]
+fn erasing_a_user_makes_room_on_a_full_node() {
+    let (cluster, _) = full_node();
+    let node = &cluster.nodes[0];
+    let short = |id: usize| post(node, 0, json!({"id": format!("s{id}"), "body": 1}));
+    assert!((0..1000).any(|id| short(id)["status"] != "accepted"));
+    node.call_admin("DELETE", "/v1/users/bot", "");
+    assert_eq!(history(node), 0);
+    assert_eq!(post_long(node, 0, "again")["status"], "accepted");
+}
+
+#[test]
 fn a_user_who_fills_a_quota_causes_an_alert_and_loses_nothing() {
     let cluster = Cluster::of(1, &[SMALL]);
     let node = &cluster.nodes[0];
