@@ -257,6 +257,14 @@ impl<T> Store<T> {
             .sum()
     }
 
+    /// Returns the number of this shard's replicas that were last written with an archive.
+    pub fn count_archived(&self) -> usize {
+        let replicas = self.partitions.replicas();
+        replicas
+            .filter(|(_, replica)| replica.sync_state().is_archived())
+            .count()
+    }
+
     /// Adds this shard's inboxes and rooms to `counts`.
     pub fn count(&self, counts: &mut StreamCounts) {
         for (id, replica) in self.partitions.replicas() {

@@ -79,6 +79,17 @@ impl Config {
             ("max-room-members", room.members_max, 1),
             ("max-rooms-per-user", room.per_user_max, 1),
             ("max-inbox-messages", inbox.messages_max, 1),
+            // Zero looks like "no limit", but would drop every message.
+            (
+                "max-conversation-messages",
+                room.conversation_messages_max.unwrap_or(1),
+                1,
+            ),
+            (
+                "max-conversation-bytes",
+                room.conversation_bytes_max.unwrap_or(1),
+                1,
+            ),
             ("max-presence-users", limits.presence_users_max, 1),
             ("max-pending-sends", limits.pending_sends_max, 1),
             ("webhook-events", self.webhook.events.len(), events_min),

@@ -117,8 +117,8 @@ impl FromStr for WebhookEvent {
 
 /// Parses `--data-dir`: `none` or a path.
 pub(super) fn data_dir() -> impl TypedValueParser<Value = Option<PathBuf>> {
-    PathBufValueParser::new()
-        .map(|path| (!path.as_os_str().eq_ignore_ascii_case("none")).then_some(path))
+    let is_none = |text: &str| text.trim().eq_ignore_ascii_case("none");
+    PathBufValueParser::new().map(move |path| (!path.to_str().is_some_and(is_none)).then_some(path))
 }
 
 /// Parses `--sync`: `auto`, `always` or a duration.

@@ -85,6 +85,11 @@ impl Stats<'_> {
         self.sum(|shard| shard.streams.count_stubs()) > 0
     }
 
+    /// Returns whether any of this node's replicas was last written with an archive.
+    pub fn was_archived(&self) -> bool {
+        self.sum(|shard| shard.streams.count_archived()) > 0
+    }
+
     /// Returns the memory used by this node's replicas.
     pub fn memory(&self) -> Usage {
         self.budget.usage()

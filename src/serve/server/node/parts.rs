@@ -118,6 +118,11 @@ impl Parts {
                 .to_owned();
             return Err(StartError::DataDir { path, reason });
         }
+        if !config.archive.enabled && router.stats().was_archived() {
+            tracing::warn!(node = %config.id,
+                "this node has had an archive, and without --archive, history and backups lack the \
+                 messages that only the archive has");
+        }
 
         let store = open_sqlite(config)?;
         #[cfg(feature = "postgres")]
