@@ -48,8 +48,8 @@ fn help_has_an_example_for_each_command_and_a_default_for_each_flag() {
     }
     assert_eq!(
         text.matches("Default: ").count(),
-        108,
-        "every flag except --id and --check has a default"
+        107,
+        "every flag except --id, --data-dir and --check has a default"
     );
 }
 

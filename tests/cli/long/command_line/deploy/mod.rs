@@ -292,12 +292,11 @@ fn words(text: &str, is_word_char: fn(char) -> bool) -> impl Iterator<Item = &st
 
 #[test]
 fn deployment_files_only_use_known_variables() {
-    let help = Command::new(ringpost_testkit::node::built_binary())
-        .args(["serve", "--help-all"])
-        .env_clear()
-        .output()
-        .unwrap();
-    let help = String::from_utf8(help.stdout).unwrap();
+    let help = [["serve", "--help-all"], ["proxy", "--help"]].map(|args| {
+        let mut command = Command::new(ringpost_testkit::node::built_binary());
+        String::from_utf8(command.args(args).env_clear().output().unwrap().stdout).unwrap()
+    });
+    let help = help.concat();
     let variable = |c: char| c == '_' || c.is_ascii_uppercase();
     let known: BTreeSet<_> = words(&help, variable)
         .filter(|word| word.starts_with("RINGPOST_"))
