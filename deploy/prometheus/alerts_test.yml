@@ -134,8 +134,8 @@ tests:
             exp_annotations:
               summary: n1 cannot use its data directory
               description: >-
-                The disk is full, failing or corrupted. Messages may not survive a restart of all
-                nodes.
+                The disk is full, failing or corrupted. The node stores nothing until it can write
+                again.
               runbook_url: docs/reference/alerts.md#alert-ringpostdiskerrors
       - { eval_time: 20m, alertname: RingpostDiskErrors }
 
@@ -185,6 +185,8 @@ tests:
       - { series: 'ringpost_inbox_limit_bytes{job="ringpost",instance="n1"}', values: "100x60" }
       - { series: 'ringpost_pinned_bytes{job="ringpost",instance="n1"}', values: "60x20 75x20 90x20" }
       - { series: 'ringpost_users_near_quota{job="ringpost",instance="n1"}', values: "0x20 1x20 0x20" }
+    alert_rule_test:
+      - { eval_time: 4m, alertname: RingpostStorageFilling }
     promql_expr_test:
       - eval_time: 4m
         expr: count by (alertname) (ALERTS{alertstate="firing"})

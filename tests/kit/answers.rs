@@ -303,7 +303,8 @@ impl Variant {
             }
             let plain = from.command(&["export", "--room", &room]);
             assert!(!plain.contains(r#""type":"room""#), "{room} is missing");
-            self.converted.extend((!plain.is_empty()).then_some(room));
+            let has_more_than_header = plain.lines().count() > 1;
+            self.converted.extend(has_more_than_header.then_some(room));
             lines += &plain;
         }
         self.import(&lines);

@@ -378,7 +378,7 @@ impl<S: StateMachine, T> PartitionSet<S, T> {
             match action {
                 Deferred::Ack(to, ack) => self.effects.push_back(Effect::Send(to, partition, ack)),
                 Deferred::Written(position, level) => {
-                    _ = written.insert((partition, level), position)
+                    written.insert((partition, level), position);
                 }
                 Deferred::Flushed(to, response) => self.confirm_flush(ctx, partition, to, response),
             }

@@ -31,7 +31,7 @@ pub(super) struct Hosts {
     url: Config,
     /// `None` if `sslmode=disable`.
     tls: Option<ClientConfig>,
-    hosts: Vec<Host>,
+    entries: Vec<Host>,
     rechecked_at: Mutex<Instant>,
 }
 
@@ -125,7 +125,7 @@ impl Hosts {
         Arc::new(Self {
             url,
             tls,
-            hosts,
+            entries: hosts,
             rechecked_at: Mutex::new(Instant::now()),
         })
     }
@@ -133,7 +133,7 @@ impl Hosts {
     /// Connects to the first address that has a usable primary.
     pub async fn connect(self: &Arc<Self>) -> Result<Session, DatabaseError> {
         let mut failures = Vec::new();
-        let mut hosts: Vec<_> = self.hosts.iter().zip(1_usize..).collect();
+        let mut hosts: Vec<_> = self.entries.iter().zip(1_usize..).collect();
         self.sort(&mut hosts, |(host, _)| host.failed_at());
         for (host, number) in hosts {
             // Errors do not name the host: after an unescaped `@`, that is part of the password.
@@ -179,7 +179,7 @@ impl Hosts {
     fn timeout(&self, addresses: usize) -> Duration {
         match self.url.get_connect_timeout() {
             Some(limit) => *limit,
-            None if self.hosts.len() > 1 || addresses > 1 => FAILOVER_TIMEOUT,
+            None if self.entries.len() > 1 || addresses > 1 => FAILOVER_TIMEOUT,
             None => TIMEOUT,
         }
     }
@@ -206,13 +206,13 @@ impl Hosts {
             return;
         }
         *rechecked_at = Instant::now();
-        for index in (0..self.hosts.len()).filter(|index| self.hosts[*index].has_failures()) {
+        for index in (0..self.entries.len()).filter(|index| self.entries[*index].has_failures()) {
             tokio::spawn(Arc::clone(self).recheck(index));
         }
     }
 
     async fn recheck(self: Arc<Self>, index: usize) {
-        let host = &self.hosts[index];
+        let host = &self.entries[index];
         let addresses = host.resolve(self.timeout(1)).await.unwrap_or_default();
         let limit = self.timeout(addresses.len());
         for address in addresses {
@@ -293,9 +293,12 @@ mod tests {
         ] {
             let all = hosts(&format!("{list} {rest}")).unwrap();
             let expected: Config = format!("{second} hostaddr=::2 {rest}").parse().unwrap();
-            assert_eq!(all.config(&all.hosts[1], all.hosts[1].fixed_ip), expected);
+            assert_eq!(
+                all.config(&all.entries[1], all.entries[1].fixed_ip),
+                expected
+            );
         }
-        assert_eq!(hosts("postgres:///d?host=a,b").unwrap().hosts.len(), 2);
+        assert_eq!(hosts("postgres:///d?host=a,b").unwrap().entries.len(), 2);
         assert!(hosts("host=a,b port=1,2,3").is_none());
         assert!(hosts("host=a,b hostaddr=::1").is_none());
     }

@@ -292,7 +292,7 @@ fn a_corrupt_record_that_was_written_but_not_synced_is_a_loss() {
     node.write();
     drop(node);
     directory.edit(&last_journal(&directory), |bytes| {
-        *bytes.last_mut().unwrap() ^= 1
+        *bytes.last_mut().unwrap() ^= 1;
     });
     let node = Node::start_with(&directory, DiskSync::Auto, Some("boot"));
     assert_eq!(node.loss, Some(LossReason::LastWrite));

@@ -234,7 +234,8 @@ fn an_export_of_0_5_keeps_its_permissions_read_receipts_and_large_responses() {
     let permissions = column(node, "rooms/r", "members", "permissions");
     assert_eq!(permissions, json!(["r", "rw"]));
     assert_eq!(receipts(node, "r"), [true, false]);
-    assert!(column(node, "rooms/r", "messages", "body") == json!([response]));
+    let is_whole = column(node, "rooms/r", "messages", "body") == json!([response]);
+    assert!(is_whole, "the response has changed");
 }
 
 #[test]

@@ -97,13 +97,12 @@ impl<'a> Search<'a> {
         let malformed = |_| CertificateError::BadEncoding;
         let basic = issuer.basic_constraints().map_err(malformed)?;
         let usage = issuer.key_usage().map_err(malformed)?;
-        let is_ca = match &basic {
-            Some(basic) => basic.value.ca,
+        let is_ca = if let Some(basic) = &basic {
+            basic.value.ca
+        } else {
             // An old root has no basic constraints.
-            None => {
-                let is_v1_root = issuer.version() == X509Version::V1 && is_self_issued(issuer);
-                self.is_trusted(issuer) && (is_v1_root || usage.is_some())
-            }
+            let is_v1_root = issuer.version() == X509Version::V1 && is_self_issued(issuer);
+            self.is_trusted(issuer) && (is_v1_root || usage.is_some())
         };
         if !is_ca || usage.is_some_and(|usage| !usage.value.key_cert_sign()) {
             return Err(Rejection::NotACa.into());

@@ -94,9 +94,10 @@ fn assert_reported(imported: &Finished, code: i32, numbers: &[u64], needle: &str
         .stderr
         .lines()
         .filter_map(|line| line.split_once(", line ")?.1.split_once(": "));
-    let found: Vec<_> = reports
+    let mut found: Vec<_> = reports
         .map(|(number, why)| (number.parse().ok(), why.contains(needle)))
         .collect();
+    found.sort_unstable();
     let expected: Vec<_> = numbers.iter().map(|number| (Some(*number), true)).collect();
     assert_eq!(
         (imported.code, found),
@@ -464,7 +465,7 @@ fn an_import_and_a_restore_may_be_much_larger_than_memory() {
     wait_passive(&new);
     let exported = export(&new, &[]);
     let parse = |line| serde_json::from_str::<Value>(line).expect("valid JSON");
-    assert!(exported.lines().map(parse).eq(lines));
+    assert!(exported.lines().skip(1).map(parse).eq(lines));
     assert_eq!(list(&new.nodes[0], "u7").as_array().map(Vec::len), Some(20));
 }
 

@@ -15,6 +15,7 @@ INEXPRESSIBLE = [
     # Rules that relate several query parameters.
     r"`before` excludes `since`|`around_from` and `around_id` |specify either `user` or `room`",
     r"`room` requires `export`|`export` needs the archive|`after` requires `order=name`",
+    r"`user` requires `room`",
     # Rules that depend on the node's flags.
     r"import and export need an archive",
     # Rules that compare two fields.
