@@ -347,7 +347,7 @@ fn the_first_backup_after_an_upgrade_keeps_the_previous_file_under_another_name(
     let files = fs::read_dir(&dir.0).expect("a directory").flatten();
     let others = files.map(|it| it.path()).filter(|it| *it != dir.file());
     let kept: Vec<_> = others.flat_map(fs::read).collect();
-    assert!(kept == [previous]);
+    assert!(kept == [previous], "the previous backup was not kept");
 }
 
 #[test]
