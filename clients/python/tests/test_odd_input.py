@@ -64,8 +64,8 @@ def test_send_outcome_is_unknown_after_an_unexpected_response(connect: Connect, 
         connect(proxy.url).send({"from": "ann", "to": {"room": room}, "body": 1})
 
 
-def test_secret_keeps_leading_whitespace() -> None:
-    assert jwt.decode(sign_token({"sub": "ann"}, f" {SECRET}\n"), f" {SECRET}", ["HS256"])["sub"] == "ann"
+def test_secret_is_trimmed_as_a_node_trims_it() -> None:
+    assert jwt.decode(sign_token({"sub": "ann"}, f" {SECRET}\n"), SECRET, ["HS256"])["sub"] == "ann"
 
 
 def test_malformed_requests_are_unauthorized() -> None:
