@@ -220,7 +220,8 @@ export class Exchange {
 
   async #warnOfRejection() {
     const { store, room } = this.#transport;
-    if (store.snapshot().status === "loading") await this.#waitForCopy(LAG_MS);
+    // The room's history can load, or fail to, before the room list shows that it is absent.
+    if (store.snapshot().status !== "absent") await this.#waitForCopy(LAG_MS);
     const cause =
       store.snapshot().status === "absent"
         ? NOT_A_MEMBER
