@@ -263,9 +263,21 @@ impl Node {
             ClientRequest::History { id, room, page } => {
                 self.router.history(session, &id, room, page, None);
             }
-            ClientRequest::Rooms { id, selection } => self
-                .router
-                .run_workflow(requests::rooms(session, &id, selection, usize::MAX), None),
+            ClientRequest::Rooms {
+                id,
+                selection,
+                has_tags,
+            } => self.router.run_workflow(
+                requests::rooms(
+                    session,
+                    &id,
+                    selection,
+                    has_tags,
+                    usize::MAX,
+                    self.router.room_orders(),
+                ),
+                None,
+            ),
             ClientRequest::Members { id, room, query } => self
                 .router
                 .run_workflow(requests::members(session, &id, room, query), None),

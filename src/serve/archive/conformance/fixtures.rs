@@ -252,6 +252,7 @@ pub fn list_query(member: &str, limit: u32) -> ListQuery {
     ListQuery {
         user: user(member),
         selection: ListSelection::Page { after: None, limit },
+        is_brief: false,
         active: Vec::new(),
         erased: Version(0),
     }

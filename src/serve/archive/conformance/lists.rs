@@ -97,6 +97,18 @@ pub async fn a_list_has_each_rooms_data_and_last_message(store: Store<'_>) {
     assert_eq!((a.alerting, &a.summary[..]), (1, &b"ann"[..]));
     assert_eq!((&a.data, &a.last), (&Some(data), &numbered([5]).pop()));
     assert_eq!((&b.data, &b.last, &c.last), (&None, &None, &None));
+
+    let query = ListQuery {
+        is_brief: true,
+        ..list_query("ann", 9)
+    };
+    let brief = store.list(&[], &query).await.unwrap();
+    assert_eq!(listed(&brief), ["a", "b", "c"]);
+    let a = &brief.rooms[0];
+    assert_eq!(
+        (&a.summary[..], &a.data, &a.last),
+        (&b"ann"[..], &None, &None)
+    );
 }
 
 pub async fn a_selection_by_name_covers_only_those_rooms(store: Store<'_>) {

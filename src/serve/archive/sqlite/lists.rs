@@ -81,6 +81,10 @@ pub(super) fn list(sql: Sql<'_>, query: &ListQuery) -> ArchiveResult<ArchivedLis
             list.has_more = true;
             break;
         }
+        if query.is_brief {
+            list.rooms.push(room);
+            continue;
+        }
         room.data = sql.first(
             "SELECT encoded FROM room_rows WHERE room = ?1 AND key = ?2 AND NOT is_tombstone",
             [room.key.room.as_str(), ROOM_DATA_KEY],

@@ -10,7 +10,9 @@ use serde::{Deserialize, Serialize};
 use crate::features::room_data;
 use crate::features::room_index::UserIndex;
 use crate::features::summary::Summary;
-use crate::model::{ArchivedList, Entry, ListKey, ListQuery, ListSelection, ListedRoom, Version};
+use crate::model::{
+    ArchivedList, Data, Entry, ListKey, ListQuery, ListSelection, ListedRoom, Version,
+};
 use crate::sender_tombstones::SenderTombstones;
 use crate::transaction::command::Command;
 use crate::transaction::{FollowUp, Mode, Transaction};
@@ -20,6 +22,9 @@ use crate::transaction::{FollowUp, Mode, Transaction};
 pub struct ListUserRooms {
     pub user: UserId,
     pub selection: ListSelection,
+    /// Leave out the passive rooms' data and last messages.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_brief: bool,
 }
 
 impl Rpc for ListUserRooms {
@@ -60,10 +65,10 @@ impl Command for ListUserRooms {
             .rows()
             .erased(&(&self.user).into())
             .unwrap_or_default();
-        let Self { user, selection } = self;
         tx.follow_up(FollowUp::ListArchive(Box::new(ListQuery {
-            user,
-            selection,
+            user: self.user,
+            selection: self.selection,
+            is_brief: self.is_brief,
             active,
             erased,
         })));
@@ -77,7 +82,7 @@ pub struct UserRooms {
     /// The rooms whose owners must be asked for a summary. Like the index, this is only a hint.
     #[serde(deserialize_with = "bounded_list")]
     pub active: Vec<RoomName>,
-    /// The selected passive rooms in list order, with complete summaries.
+    /// The selected passive rooms in list order.
     #[serde(deserialize_with = "bounded_list")]
     pub passive: Vec<(RoomName, Summary)>,
     /// If more passive rooms follow, the last key that `passive` covers. A page must end there.
@@ -107,12 +112,13 @@ impl UserRooms {
     /// Combines a query with its result. A list row is not trusted if `is_suspect` returns `true`
     /// for its room, and the room's owner is asked instead.
     pub fn new(
-        query: ListQuery,
+        mut query: ListQuery,
         list: ArchivedList,
         sent: &SenderTombstones,
         is_suspect: impl Fn(&RoomName) -> bool,
     ) -> Self {
-        let mut active: BTreeSet<_> = query.active.into_iter().chain(list.unlisted).collect();
+        let active = std::mem::take(&mut query.active);
+        let mut active: BTreeSet<_> = active.into_iter().chain(list.unlisted).collect();
         let mut rooms = Self {
             end: list
                 .rooms
@@ -124,7 +130,7 @@ impl UserRooms {
         };
         for listed in list.rooms {
             let summary =
-                summary_of(&listed, &query.user, sent).filter(|_| !is_suspect(&listed.key.room));
+                summary_of(&listed, &query, sent).filter(|_| !is_suspect(&listed.key.room));
             if let Some(summary) = summary {
                 rooms.passive.push((listed.key.room, summary));
             } else {
@@ -141,8 +147,12 @@ impl UserRooms {
 
 /// Completes a list row's summary. Returns `None` if its last message has since been removed,
 /// because then its counts and its sort key are wrong too.
-fn summary_of(listed: &ListedRoom, user: &UserId, sent: &SenderTombstones) -> Option<Summary> {
+fn summary_of(listed: &ListedRoom, query: &ListQuery, sent: &SenderTombstones) -> Option<Summary> {
     let mut summary: Summary = rpc::decode(&listed.summary).ok()?;
+    if query.is_brief {
+        summary.prefs.data = Data::default();
+        return Some(summary);
+    }
     summary.data = listed
         .data
         .as_ref()
@@ -164,7 +174,7 @@ fn summary_of(listed: &ListedRoom, user: &UserId, sent: &SenderTombstones) -> Op
             false,
         );
         entry.set_reactions(reactions, 0, Version::default());
-        summary.last = Some((last.position, entry.preview(entry.offset, user)));
+        summary.last = Some((last.position, entry.preview(entry.offset, &query.user)));
     }
     Some(summary)
 }

@@ -68,6 +68,12 @@ pub(super) fn size(room: &Conversation<'_>) -> usize {
     state.map_or(0, |state| state.value.size())
 }
 
+/// Returns the version of a room's committed data.
+pub(super) fn version(room: &Conversation<'_>) -> Version {
+    let state = room.view.row(&room.room, &table::key_of::<RoomData>(&()));
+    state.map_or_default(|state| state.version)
+}
+
 /// Returns the data in a changed row, or `None` if the row belongs to another table.
 pub fn in_row(row: &Row) -> Option<Data> {
     if row.key != table::key_of::<RoomData>(&()) {

@@ -5,6 +5,7 @@ use ringpost_common::id::{RoomName, StreamKey, UserId};
 use ringpost_common::rpc::Rpc;
 use ringpost_replication::Position;
 use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::features::conversation::Conversation;
 use crate::features::history::Served;
@@ -66,6 +67,8 @@ impl Summarize {
 
         let mut prefs = member.details.prefs.clone();
         let data_bytes = room_data::size(&room) + prefs.data.size();
+        let data_version = room_data::version(&room).0;
+        let data_digest = xxh3_64_with_seed(prefs.data.as_str().as_bytes(), data_version);
         let mut data = Data::default();
         if self.wants_data {
             data = room_data::get(&room);
@@ -79,6 +82,7 @@ impl Summarize {
             data,
             prefs,
             data_bytes: data_bytes.try_into().unwrap_or(u32::MAX),
+            data_digest,
             read: view.position(member.read),
             // This is the room's last change rather than the partition's commit offset, because a
             // client compares it with its own position to find the rooms with new activity.
@@ -108,6 +112,10 @@ pub struct Summary {
     pub prefs: Prefs,
     /// The size of `data` and `prefs.data` in bytes, even if they were not requested.
     pub data_bytes: u32,
+    /// Changes whenever `data` or `prefs.data` does. It is 0 in the list rows of 0.6, which are
+    /// replaced at such a change.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub data_digest: u64,
     pub read: Position,
     /// The position as of which `unread` is correct.
     pub top: Position,
@@ -120,6 +128,14 @@ pub struct Summary {
     pub last_bytes: u32,
     /// A preview of the last message, and its position.
     pub last: Option<(Position, Message)>,
+}
+
+#[expect(
+    clippy::trivially_copy_pass_by_ref,
+    reason = "serde passes a reference"
+)]
+const fn is_zero(number: &u64) -> bool {
+    *number == 0
 }
 
 impl Summary {

@@ -35,6 +35,8 @@ pub enum ListSelection {
 pub struct ListQuery {
     pub user: UserId,
     pub selection: ListSelection,
+    /// Leave out [`ListedRoom::data`] and [`ListedRoom::last`].
+    pub is_brief: bool,
     /// The rooms in the user's index. All parts of the result exclude them.
     pub active: Vec<RoomName>,
     /// Memberships up to this version have been erased, whether or not the archive knows yet.

@@ -55,6 +55,7 @@ use ringpost_common::util::span;
 use ringpost_common::util::trace::TraceContext;
 use ringpost_map::MapState;
 use ringpost_map::advertised::DiskState;
+use ringpost_messaging::conversations::lists::RecentOrders;
 use ringpost_messaging::conversations::missed::MissedRooms;
 use ringpost_messaging::conversations::workflow::Workflow;
 use ringpost_messaging::conversations::{self, Conversations, Task, WALK_STEP};
@@ -154,6 +155,7 @@ pub struct Router {
     pub(super) shards: Shards,
     conversations: Opaque<Mutex<Conversations<Continuation>>>,
     missed_rooms: Opaque<MissedRooms<Session>>,
+    room_orders: Opaque<RecentOrders>,
     queries: Opaque<Mutex<Queries>>,
     held: Opaque<Mutex<HeldMessages<Continuation>>>,
 
@@ -269,6 +271,7 @@ impl Router {
             shards: Shards::new((0..count).map(shard)),
             conversations: Opaque::default(),
             missed_rooms: Opaque::default(),
+            room_orders: Opaque::default(),
             queries: Opaque::default(),
             held: Opaque::new(Mutex::new(HeldMessages::new(node.limits.peer_window))),
             member_listeners: limits.member_listeners,
@@ -1055,6 +1058,11 @@ impl Router {
             waits_for_connection: true,
             may_defer: false,
         });
+    }
+
+    /// Returns the orders that room lists keep between their pages.
+    pub fn room_orders(&self) -> &RecentOrders {
+        &self.room_orders
     }
 
     /// Runs one fan-out turn for the room that has waited longest. Returns `false` if no room is

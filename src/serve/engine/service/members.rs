@@ -80,7 +80,9 @@ impl BackendService {
         query: RoomsQuery,
     ) -> Result<Conversations, Rejection> {
         check_limit(query.limit)?;
-        let workflow = |done| lists::list_rooms(user.clone(), query.into(), requester, done);
+        let orders = self.router.room_orders();
+        let workflow =
+            |done| lists::list_rooms(user.clone(), query.into(), requester, orders, done);
         self.call(LARGE_CALL_WEIGHT, workflow).await
     }
 

@@ -41,7 +41,7 @@ const READ_PAUSE: Duration = Duration::from_millis(250);
 fn slot_use(request: &Request<'_>) -> Option<SlotUse> {
     match request {
         Request::Rooms {
-            selection: RoomSelection::Page(_),
+            selection: RoomSelection::Page(_) | RoomSelection::Changed { .. },
             ..
         } => Some(SlotUse::AllRooms),
         Request::Rooms { .. }

@@ -180,9 +180,11 @@ impl ClientSession<'_> {
             Request::History { id, room, page } => {
                 async move { self.history(&id, room, page).await }.boxed()
             }
-            Request::Rooms { id, selection } => {
-                async move { self.rooms(&id, selection).await }.boxed()
-            }
+            Request::Rooms {
+                id,
+                selection,
+                has_tags,
+            } => async move { self.rooms(&id, selection, has_tags).await }.boxed(),
             Request::Members { id, room, query } => {
                 self.run_workflow(conversations::members(self.session, &id, room, query));
                 return None;
@@ -791,7 +793,7 @@ impl ClientSession<'_> {
     }
 
     /// Lists the user's conversations, once the user's CPU budget allows it.
-    async fn rooms(&mut self, id: &str, selection: RoomSelection) {
+    async fn rooms(&mut self, id: &str, selection: RoomSelection, has_tags: bool) {
         // With an archive, the limit only starts passivations, and holds at twice its value.
         let active_max = if self.router().config.has_archive() {
             self.context.config.room.per_user_max.saturating_mul(2)
@@ -810,7 +812,9 @@ impl ClientSession<'_> {
             self.session,
             id,
             selection,
+            has_tags,
             active_max,
+            self.router().room_orders(),
         ));
     }
 

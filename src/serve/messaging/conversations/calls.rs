@@ -15,7 +15,7 @@ use ringpost_chat::features::room_index::{Release, Reserve};
 use ringpost_chat::features::summary::{Summarize, Summary};
 use ringpost_chat::{Command, Data, Grant, MessageKey, Position, Prefs, Sequence, Version};
 use ringpost_common::error::{ErrorCode, Outcome, Rejection};
-use ringpost_common::id::{RoomName, UserId};
+use ringpost_common::id::{RoomName, SessionId, UserId};
 use ringpost_protocol::client::conversation::MemberUpdate;
 
 use super::workflow::{Round, Workflow};
@@ -38,12 +38,17 @@ pub type Done<T> = Caller<Result<T, Rejection>>;
 pub struct Requester {
     pub(super) user: UserId,
     pub(super) claims: Option<Arc<SessionClaims>>,
+    pub(super) session: Option<SessionId>,
 }
 
 impl Requester {
     /// Creates a requester that has no session.
     pub fn new(user: UserId, claims: Option<Arc<SessionClaims>>) -> Self {
-        Self { user, claims }
+        Self {
+            user,
+            claims,
+            session: None,
+        }
     }
 
     /// Returns an error for the first of `actions` that a rule restricts to `nobody`. Membership

@@ -151,6 +151,7 @@ impl<S: SessionHandle> Worker<S> {
         let list = ListUserRooms {
             user: session.user().clone(),
             selection: first_page(),
+            is_brief: true,
         };
         // Waiting for an unavailable owner would hold up the other sessions.
         let deadline = |ctx: &Context<'_>| deadline_within(ctx, SHORT_TIMEOUT);
@@ -256,6 +257,7 @@ mod tests {
                 data: Data::default(),
                 prefs: Prefs::default(),
                 data_bytes: 0,
+                data_digest: 0,
                 read: Position::default(),
                 top: Position::default(),
                 since: Version::default(),

@@ -37,6 +37,7 @@ pub fn activate_recent(user: UserId, named: Vec<RoomName>, done: Caller<()>) -> 
         let lists = lists.map(|selection| ListUserRooms {
             user: user.clone(),
             selection,
+            is_brief: true,
         });
         let lists: Vec<_> = lists.collect();
         let round = Round::all(lists, ctx.deadline(), move |ctx, lists| {

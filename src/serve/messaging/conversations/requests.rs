@@ -12,6 +12,7 @@ use ringpost_protocol::client::conversation::{Conversations, RoomSelection};
 use ringpost_protocol::client::{Receipt, Reply, RequestId};
 
 use super::calls::{Done, Requester};
+use super::lists::RecentOrders;
 use super::workflow::Workflow;
 use super::{calls, lists};
 use crate::limits::work;
@@ -40,7 +41,9 @@ pub fn rooms<S: SessionHandle>(
     session: &Arc<S>,
     id: &str,
     selection: RoomSelection,
+    has_tags: bool,
     active_max: usize,
+    orders: &RecentOrders,
 ) -> Workflow {
     let estimate = estimate_list(&**session, &selection, active_max);
     let request = OpenRequest::begin(session, id, estimate);
@@ -52,14 +55,18 @@ pub fn rooms<S: SessionHandle>(
         for conversation in &mut page.rooms {
             let start = request.session.member_start(&conversation.room);
             conversation.start = start.or(conversation.start);
+            conversation.tag.take_if(|_| !has_tags);
         }
         let id = request.id.clone();
         request.respond(Reply::Rooms { id, page });
     };
-    lists::list_rooms(
+    let listener = Arc::clone(session);
+    lists::list_for_listener(
         session.user().clone(),
         selection,
         Some(requester(&**session)),
+        orders,
+        Box::new(move |room| listener.member_start(room).is_some()),
         Caller::new(respond),
     )
 }
@@ -154,6 +161,7 @@ fn requester(session: &impl SessionHandle) -> Requester {
     Requester {
         user: session.user().clone(),
         claims: session.claims(),
+        session: Some(session.id()),
     }
 }
 
@@ -163,10 +171,11 @@ fn estimate_list(
     selection: &RoomSelection,
     active_max: usize,
 ) -> u32 {
+    let active = active_max.min(session.subscriptions(Subscriptions::member_room_count));
     work::room_list_cost(match selection {
-        RoomSelection::Page(_) => {
-            active_max.min(session.subscriptions(Subscriptions::member_room_count))
-        }
+        // A later page usually continues with the order of the one before.
+        RoomSelection::Page(query) if query.after.is_some() => active.min(selection.limit()),
+        RoomSelection::Page(_) | RoomSelection::Changed { .. } => active,
         RoomSelection::Named(rooms) => rooms.len(),
     })
 }

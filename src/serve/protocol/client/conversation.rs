@@ -20,6 +20,12 @@ use super::message::StoredMessage;
 
 /// Maximum number of rooms that a client can request by name.
 pub const NAMED_ROOMS_MAX: u32 = 100;
+/// Tags and their sums are less than this, so that JavaScript can add two of them exactly.
+pub const TAG_MODULUS: u64 = 1 << 48;
+/// Maximum number of buckets in a comparison.
+pub const BUCKETS_MAX: usize = 1024;
+/// Approximate JSON size of a tag, with its key.
+const TAG_BYTES: usize = 22;
 /// Approximate JSON size of a room, excluding its name, data and last message.
 const ROOM_BYTES: usize = 245;
 /// Approximate JSON size of the `start` field.
@@ -212,6 +218,41 @@ pub enum RoomSelection {
     Page(RoomsQuery),
     /// Up to [`NAMED_ROOMS_MAX`] distinct rooms. Only their owners are queried.
     Named(Vec<RoomName>),
+    /// The [`Difference`] from the rooms that the client knows, or the first page if that is too
+    /// large or the archive is unavailable.
+    Changed {
+        /// For each of 1 to [`BUCKETS_MAX`] buckets, the sum of the client's tags in it.
+        sums: Vec<u64>,
+        /// The size of that first page.
+        limit: u32,
+    },
+}
+
+impl RoomSelection {
+    /// Returns the maximum number of rooms in the reply.
+    pub fn limit(&self) -> usize {
+        match self {
+            Self::Page(RoomsQuery { limit, .. }) | Self::Changed { limit, .. } => *limit as usize,
+            Self::Named(rooms) => rooms.len(),
+        }
+    }
+}
+
+/// The buckets in which a client's tags are out of date.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Difference {
+    /// The indexes of the buckets.
+    pub buckets: Vec<usize>,
+    /// The rooms that are now in them, with their tags.
+    pub tags: Vec<(RoomName, u64)>,
+}
+
+impl Difference {
+    /// Returns the approximate JSON size, in bytes.
+    pub fn size(&self) -> usize {
+        let names = self.tags.iter().map(|(room, _)| room.as_str().len());
+        names.sum::<usize>() + self.tags.len() * TAG_BYTES + self.buckets.len() * 5
+    }
 }
 
 impl From<RoomsQuery> for RoomSelection {
@@ -243,6 +284,8 @@ pub struct Conversation {
     /// The position after which the requesting session receives live messages. `None` for a
     /// backend, or if the session is not yet subscribed to the room.
     pub start: Option<Position>,
+    /// A hash of the other fields, if a client has asked for it.
+    pub tag: Option<u64>,
     /// When the user became a member, in milliseconds since the Unix epoch.
     pub added_ts_ms: u64,
     /// A preview of the last non-silent message, with a body of at most 512 bytes. `None` if the
@@ -266,6 +309,8 @@ pub struct Conversations {
     /// Whether passive rooms may be missing from all pages and from `unread`, because the archive
     /// is unavailable.
     pub is_partial: bool,
+    /// The result of a client's comparison, which replaces `rooms`.
+    pub difference: Option<Difference>,
 }
 
 impl Conversations {
@@ -280,12 +325,14 @@ impl Conversations {
             ROOM_BYTES
                 + conversation.room.as_str().len()
                 + conversation.start.map_or(0, |_| START_BYTES)
+                + conversation.tag.map_or(0, |_| TAG_BYTES)
                 + conversation.data.size()
                 + conversation.prefs.data.size()
                 + last
         });
         let names = self.unavailable.iter().map(|room| room.as_str().len() + 3);
-        rooms.chain(names).sum()
+        let difference = self.difference.as_ref().map(Difference::size);
+        rooms.chain(names).chain(difference).sum()
     }
 }
 

@@ -189,7 +189,8 @@ pub(super) async fn list(
         "SELECT * FROM (
             SELECT room, recency_ms, recency_version, alerting, summary, last.*,
                 (SELECT encoded FROM ringpost_rows r
-                    WHERE r.room = listed.room AND key = $9 AND NOT is_tombstone) AS data,
+                    WHERE NOT $10 AND r.room = listed.room AND key = $9 AND NOT is_tombstone)
+                    AS data,
                 count(*) OVER () AS found,
                 coalesce(sum(bytes) OVER (
                     ORDER BY {order} ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING), 0)
@@ -200,7 +201,8 @@ pub(super) async fn list(
                 ORDER BY {order} LIMIT $8 + 1) AS listed
             LEFT JOIN LATERAL (
                 SELECT {COLUMNS}, {CONTENT} FROM ringpost_messages m
-                WHERE stream = 'room:' || listed.room AND {OFFSET} = listed.last_offset AND {IS_KEPT}
+                WHERE NOT $10 AND stream = 'room:' || listed.room
+                    AND {OFFSET} = listed.last_offset AND {IS_KEPT}
                 -- The sum keeps the planner from scanning the room's messages by version.
                 ORDER BY m.version + 0 DESC LIMIT 1) AS last ON true
         ) AS sized WHERE bytes_before < {LIST_BYTES_MAX} ORDER BY {order} LIMIT $8"
@@ -219,6 +221,7 @@ pub(super) async fn list(
         (&after.map(|key| key.room.as_str()), Type::TEXT),
         (&to_bigint(limit), Type::INT8),
         (&ROOM_DATA_KEY, Type::TEXT),
+        (&query.is_brief, Type::BOOL),
     ];
     // Named rooms are best found by their primary keys, and then sorted.
     let hint = if named.is_some() {

@@ -127,7 +127,14 @@ fn a_page_of_history_is_charged() {
 #[test]
 fn a_room_list_is_charged() {
     assert_is_charged(|node, user, room| {
-        let call = requests::rooms(user, "q", RoomSelection::Named(vec![room]), usize::MAX);
+        let call = requests::rooms(
+            user,
+            "q",
+            RoomSelection::Named(vec![room]),
+            false,
+            usize::MAX,
+            node.room_orders(),
+        );
         node.run_workflow(call, Some(user.cpu()));
     });
 }

@@ -1117,6 +1117,7 @@ fn room_list_reports_unavailable_rooms_and_returns_the_rest() {
                 chat.user.clone(),
                 RoomsQuery::default().into(),
                 None,
+                node.room_orders(),
                 caller,
             ),
             None,

@@ -52,7 +52,13 @@ impl Requests {
         let (done, rooms) = oneshot::channel();
         let caller = Caller::new(move |page| _ = done.send(Result::is_ok(&page)));
         node.run_workflow(
-            lists::list_rooms(user.clone(), RoomsQuery::default().into(), None, caller),
+            lists::list_rooms(
+                user.clone(),
+                RoomsQuery::default().into(),
+                None,
+                node.room_orders(),
+                caller,
+            ),
             None,
         );
         let lists = [("members", members), ("rooms", rooms)];

@@ -180,7 +180,13 @@ fn replays_lists_and_member_sends_fail_fast_while_unavailable() {
         _ = reply_sender.send(page.err().map(|rejection| rejection.code));
     });
     node.router.run_workflow(
-        lists::list_rooms(user("bob"), RoomsQuery::default().into(), None, caller),
+        lists::list_rooms(
+            user("bob"),
+            RoomsQuery::default().into(),
+            None,
+            node.router.room_orders(),
+            caller,
+        ),
         None,
     );
     node.router.tick();

@@ -13,7 +13,7 @@ use super::fields::{Fields, Text};
 use super::objects::{CheckedJson, MessageObject, PositionFields, PrefsFields};
 use crate::client::check_body;
 use crate::client::conversation::{
-    Conversation, Conversations, MemberOptions, MemberPage, MemberUpdate, RoomCursor,
+    Conversation, Conversations, Difference, MemberOptions, MemberPage, MemberUpdate, RoomCursor,
 };
 use crate::client::request::{bad, checked_user};
 
@@ -94,6 +94,26 @@ pub struct RoomList<'a> {
     /// from `unread`. Omitted otherwise.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     partial: bool,
+    /// Sent only to clients.
+    #[schema(ignore, value_type = Option<Object>)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    changed: Option<Changed<'a>>,
+}
+
+#[derive(Serialize)]
+struct Changed<'a> {
+    buckets: &'a [usize],
+    tags: Vec<(&'a str, u64)>,
+}
+
+impl<'a> From<&'a Difference> for Changed<'a> {
+    fn from(Difference { buckets, tags }: &'a Difference) -> Self {
+        let tags = tags.iter().map(|(room, tag)| (room.as_str(), *tag));
+        Self {
+            buckets,
+            tags: tags.collect(),
+        }
+    }
 }
 
 impl<'a> From<&'a Conversations> for RoomList<'a> {
@@ -104,6 +124,7 @@ impl<'a> From<&'a Conversations> for RoomList<'a> {
             next: page.next.as_ref().map(AsText),
             unavailable: page.unavailable.iter().map(RoomName::as_str).collect(),
             partial: page.is_partial,
+            changed: page.difference.as_ref().map(Into::into),
         }
     }
 }
@@ -124,6 +145,10 @@ struct UserRoom<'a> {
     #[schema(ignore)]
     #[serde(skip_serializing_if = "Option::is_none")]
     start: Option<PositionFields>,
+    /// Sent only to clients.
+    #[schema(ignore)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    tag: Option<u64>,
     #[schema(value_type = Data)]
     data: CheckedJson<'a>,
     prefs: PrefsFields<'a>,
@@ -151,6 +176,7 @@ impl Serialize for RoomObject<'_> {
             read: conversation.read.into(),
             top: conversation.top.into(),
             start: conversation.start.map(Into::into),
+            tag: conversation.tag,
             added_ts: conversation.added_ts_ms,
             last: conversation
                 .last

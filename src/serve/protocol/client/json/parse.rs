@@ -13,7 +13,8 @@ use super::conversations::prefs_patch;
 use super::fields::{Fields, Text, as_string};
 use crate::client::check_body_limits;
 use crate::client::conversation::{
-    ENTRIES_MAX, MembersQuery, NAMED_ROOMS_MAX, NOT_A_CURSOR, RoomCursor, RoomSelection, RoomsQuery,
+    BUCKETS_MAX, ENTRIES_MAX, MembersQuery, NAMED_ROOMS_MAX, NOT_A_CURSOR, RoomCursor,
+    RoomSelection, RoomsQuery, TAG_MODULUS,
 };
 use crate::client::mentions::MentionList;
 use crate::client::message::Recipient;
@@ -39,8 +40,10 @@ pub fn parse<'a>(text: &'a str, limits: &RequestLimits) -> Result<Request<'a>, I
 /// Parses the fields of a `rooms` request that is embedded in another protocol, which supplies the
 /// `id`.
 pub fn parse_rooms<'a>(id: Cow<'a, str>, text: &str) -> Result<Request<'a>, Rejection> {
-    let selection = room_selection(&parse_object(text).map_err(|invalid| invalid.rejection)?)?;
-    Ok(Request::Rooms { id, selection })
+    rooms(
+        id,
+        &parse_object(text).map_err(|invalid| invalid.rejection)?,
+    )
 }
 
 /// Like [`parse_rooms`], but for `read`.
@@ -220,10 +223,7 @@ fn request<'a>(
         },
         "ack" => ack(fields)?,
         "history" => history(fields)?,
-        "rooms" => Request::Rooms {
-            selection: room_selection(fields)?,
-            id: id(fields)?,
-        },
+        "rooms" => rooms(id(fields)?, fields)?,
         "members" => members(fields)?,
         "read" => read(id(fields)?, fields)?,
         "call" => call(fields)?,
@@ -491,7 +491,31 @@ fn around(json: &str) -> Result<MessageName, Rejection> {
     checked_around(&name.string("from")?, &name.string("id")?)
 }
 
+fn rooms<'a>(id: Cow<'a, str>, fields: &Fields<'_>) -> Result<Request<'a>, Rejection> {
+    Ok(Request::Rooms {
+        id,
+        selection: room_selection(fields)?,
+        has_tags: fields.flag("tags")?.unwrap_or(false),
+    })
+}
+
+fn comparison(sums: &str, fields: &Fields<'_>) -> Result<RoomSelection, Rejection> {
+    if fields.get("after")?.or(fields.get("only")?).is_some() {
+        return Err(bad("`sums` excludes `after` and `only`"));
+    }
+    let sums = serde_json::from_str::<Vec<u64>>(sums).unwrap_or_default();
+    if !(1..=BUCKETS_MAX).contains(&sums.len()) || sums.iter().any(|sum| *sum >= TAG_MODULUS) {
+        let message = format!("`sums` must be a list of 1 to {BUCKETS_MAX} integers below 2^48");
+        return Err(bad(message));
+    }
+    let limit = rooms_query(fields)?.limit;
+    Ok(RoomSelection::Changed { sums, limit })
+}
+
 fn room_selection(fields: &Fields<'_>) -> Result<RoomSelection, Rejection> {
+    if let Some(sums) = fields.get("sums")? {
+        return comparison(sums, fields);
+    }
     let Some(only) = fields.get("only")? else {
         return rooms_query(fields).map(RoomSelection::Page);
     };

@@ -50,6 +50,7 @@ fn summary() -> Summary {
         data: data(),
         prefs: prefs(),
         data_bytes: 18,
+        data_digest: 0,
         read: position(4),
         top: position(21),
         since: VERSION,
@@ -178,10 +179,12 @@ pub fn archive_requests() -> Vec<(&'static str, Request)> {
                 after: Some(list_key()),
                 limit: 300,
             },
+            is_brief: false,
         }),
         request(ListUserRooms {
             user: user("bob"),
             selection: ListSelection::Named(vec![lobby()]),
+            is_brief: false,
         }),
     ]
 }
