@@ -23,6 +23,14 @@ pub struct Conversations {
     /// include them.
     #[serde(default)]
     pub partial: bool,
+    pub(crate) changed: Option<Difference>,
+}
+
+/// The buckets in which the client's tags are out of date, and the rooms that are in them now.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+pub(crate) struct Difference {
+    pub buckets: Vec<usize>,
+    pub tags: Vec<(String, u64)>,
 }
 
 /// A room, from the point of view of one of its members.
@@ -59,6 +67,7 @@ pub struct Conversation {
     /// The last non-silent message, or `None` if none is visible to the member. A body over 512
     /// bytes is replaced with a preview and marked as [truncated](Message::truncated).
     pub last: Option<Message>,
+    pub(crate) tag: Option<u64>,
 }
 
 /// One page of a room's member list, as returned by [`Client::members`](super::Client::members).

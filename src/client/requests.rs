@@ -139,6 +139,14 @@ pub(super) enum Request<'a> {
         after: Option<&'a str>,
         limit: u32,
     },
+    /// A room list for catching up.
+    #[serde(rename = "rooms")]
+    TaggedRooms {
+        id: &'a str,
+        tags: bool,
+        #[serde(flatten)]
+        selection: RoomSelection<'a>,
+    },
     Members {
         id: &'a str,
         room: &'a str,
@@ -183,6 +191,24 @@ pub(super) struct ChangeHead<'a> {
     pub target: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub echo: Option<bool>,
+}
+
+/// The part of the room list that a request selects.
+#[derive(Debug, Serialize)]
+#[serde(untagged)]
+pub(crate) enum RoomSelection<'a> {
+    Page {
+        #[serde(skip_serializing_if = "Option::is_none")]
+        after: Option<&'a str>,
+        limit: u32,
+    },
+    Changed {
+        sums: &'a [u64],
+        limit: u32,
+    },
+    Named {
+        only: &'a [String],
+    },
 }
 
 impl<'a> Request<'a> {

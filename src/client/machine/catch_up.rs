@@ -5,7 +5,7 @@
 //! so we use history requests instead:
 //!
 //! 1. On every connection, we request the user's room list. The first list only establishes our
-//!    position in each room.
+//!    position in each room. Later ones download only the rooms whose [tags](super::tags) differ.
 //! 2. After a reconnect, each room waits for the list (`AwaitingList`). If our position covers the
 //!    room's `top`, we missed nothing and the room is `Live` again. Otherwise, it is `Behind`.
 //! 3. For each room that is behind, we request the history after our position (`Fetching`).
@@ -37,14 +37,16 @@ use rand::rngs::StdRng;
 use ringpost_base::util::backoff::Backoff;
 
 use super::progress::Stream;
-use crate::conversations::{Conversation, Conversations};
+use super::tags::{Listed, Tags};
+use crate::conversations::Conversations;
 use crate::messages::{Entry, Position, room_name};
-use crate::requests::{Request, format_id};
+use crate::requests::{Request, RoomSelection, format_id};
 
-/// The maximum number of history requests per [`REQUEST_INTERVAL`]. Nodes allow 200 requests per
-/// second, and this leaves most of that to the application.
-const REQUESTS_MAX: usize = 8;
-const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
+/// The maximum number of history requests in flight. The application's requests wait behind them.
+const REQUESTS_MAX: usize = 32;
+/// The maximum number of rooms that one request can fetch by name.
+const NAMED_MAX: usize = 100;
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
 /// The maximum delay before retrying a rejected request.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
 /// The page size for the room list, which is the largest that nodes allow.
@@ -68,6 +70,7 @@ pub(super) struct CatchUp {
     /// The rooms tracked without a join. A room is removed once it is missing from two consecutive
     /// complete lists.
     rooms: BTreeMap<String, TrackedRoom>,
+    tags: Tags,
     /// Live entries that were skipped because their room is behind, oldest first.
     buffered: VecDeque<Entry>,
     /// `None` once the current connection has received a complete room list.
@@ -86,6 +89,10 @@ pub(super) struct CatchUp {
 #[derive(Debug, Default)]
 struct Listing {
     after: Option<String>,
+    /// The changed rooms that have yet to be fetched, starting with those in the current request.
+    named: Vec<String>,
+    /// The number of sums in the current request, if it is a comparison.
+    buckets: Option<usize>,
     /// The ID of the in-flight request, if any.
     pending_id: Option<String>,
     /// Whether an earlier page was partial, or reported unavailable rooms or a room without a
@@ -161,11 +168,7 @@ impl TrackedRoom {
 
     /// Updates the room from its item in the room list. The session receives all live entries after
     /// `start`.
-    fn update_from_list(&mut self, listed: Conversation, start: Position) {
-        let top = listed.top;
-        // In an empty room, the read position may be too old to resume from.
-        let is_empty = listed.last.is_none() && listed.unread == 0;
-        let read = if is_empty { top.clone() } else { listed.read };
+    fn update_from_list(&mut self, Listed { top, read }: Listed, start: Position) {
         match (&self.state, self.position().cloned()) {
             // The room has nothing to catch up on, and only needs a position for next time.
             (State::Live { .. }, None) => self.start = Some(start),
@@ -206,11 +209,12 @@ impl CatchUp {
         Self {
             memberships: HashMap::new(),
             rooms: BTreeMap::new(),
+            tags: Tags::default(),
             buffered: VecDeque::new(),
             listing: None,
             is_reconnect: false,
             seen_max: seen_max.min(SEEN_MAX),
-            retry: Backoff::spread(REQUEST_INTERVAL, REQUEST_INTERVAL, RETRY_DELAY_MAX),
+            retry: Backoff::spread(RETRY_DELAY_MIN, RETRY_DELAY_MIN, RETRY_DELAY_MAX),
             not_before: now,
             due: None,
         }
@@ -385,6 +389,7 @@ impl CatchUp {
     /// Handles the user being removed from a room.
     pub fn on_member_removed(&mut self, room: &str) {
         self.memberships.remove(room);
+        self.tags.remove(room);
         self.untrack(room);
     }
 
@@ -429,17 +434,26 @@ impl CatchUp {
     }
 
     /// Returns the encoded requests that are due, and marks them as in flight.
-    pub fn requests(&mut self, now: Instant, random: &mut StdRng) -> Vec<Vec<u8>> {
+    pub fn requests(&mut self, random: &mut StdRng) -> Vec<Vec<u8>> {
         self.due = None;
         let mut texts = Vec::new();
         // Request the next page of the room list, unless one is already in flight.
         if let Some(listing) = &mut self.listing
             && listing.pending_id.is_none()
         {
-            let request = Request::Rooms {
+            let is_first = listing.after.is_none() && listing.named.is_empty();
+            let sums = is_first.then(|| self.tags.sums()).flatten();
+            listing.buckets = sums.as_ref().map(Vec::len);
+            let (after, limit) = (listing.after.as_deref(), ROOM_PAGE_SIZE);
+            let only = listing.named.chunks(NAMED_MAX).next();
+            let request = Request::TaggedRooms {
                 id: listing.pending_id.insert(format_id(random.random())),
-                after: listing.after.as_deref(),
-                limit: ROOM_PAGE_SIZE,
+                tags: true,
+                selection: match (&sums, only) {
+                    (Some(sums), _) => RoomSelection::Changed { sums, limit },
+                    (None, Some(only)) => RoomSelection::Named { only },
+                    (None, None) => RoomSelection::Page { after, limit },
+                },
             };
             texts.push(request.encode());
         }
@@ -468,7 +482,6 @@ impl CatchUp {
             };
             texts.push(request.encode());
             room.state = State::Fetching { id, skipped: None };
-            self.not_before = now + REQUEST_INTERVAL;
         }
         texts
     }
@@ -509,30 +522,46 @@ impl CatchUp {
         random: &mut StdRng,
     ) {
         // Record the page's memberships, and update each room that we have not joined.
+        let listing = self.listing.as_mut().map_or_default(std::mem::take);
         let mut next = Listing {
-            is_partial: self
-                .listing
-                .as_ref()
-                .is_some_and(|listing| listing.is_partial),
+            is_partial: listing.is_partial,
+            named: listing.named.into_iter().skip(NAMED_MAX).collect(),
             ..Listing::default()
         };
+        let mut listed = Vec::new();
         if let Some(page) = page {
             next.after = page.next;
-            next.is_partial |= page.partial || !page.unavailable.is_empty();
+            if let Some((buckets, difference)) = listing.buckets.zip(page.changed) {
+                let mut changed = self.tags.keep_unchanged(buckets, difference);
+                changed.extend(page.unavailable);
+                next.named = changed.into_iter().collect();
+                // The session receives whatever follows a room that has not changed.
+                let unchanged = self.tags.rooms();
+                listed
+                    .extend(unchanged.map(|(room, it)| (room.clone(), it.clone(), it.top.clone())));
+            } else {
+                next.is_partial |= page.partial || !page.unavailable.is_empty();
+            }
             for room in page.rooms {
-                self.memberships.insert(room.room.clone(), true);
                 // A missing `start` means that the session is not subscribed to the room yet.
-                next.is_partial |= room.start.is_none();
-                if let Some(start) = room.start.clone()
-                    && !is_joined(&room.room)
-                {
-                    let state = self.initial_state();
-                    self.track(&room.room, state).update_from_list(room, start);
-                }
+                let Some(start) = room.start.clone() else {
+                    next.is_partial = true;
+                    self.memberships.insert(room.room, true);
+                    continue;
+                };
+                self.tags.insert(&room);
+                listed.push((room.room.clone(), Listed::from(&room), start));
             }
         }
+        for (room, listed, start) in listed {
+            if !is_joined(&room) {
+                let state = self.initial_state();
+                self.track(&room, state).update_from_list(listed, start);
+            }
+            self.memberships.insert(room, true);
+        }
         self.schedule_requests();
-        if next.after.is_some() {
+        if next.after.is_some() || !next.named.is_empty() {
             self.listing = Some(next);
             return;
         }

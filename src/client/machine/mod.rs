@@ -46,6 +46,7 @@ mod holes;
 mod pace;
 mod progress;
 mod surrogates;
+mod tags;
 #[cfg(test)]
 mod tests;
 
@@ -1754,8 +1755,8 @@ impl Machine {
 
     /// Sends the catch-up requests that are due. If there is no connection they are dropped, which
     /// is harmless because the next `welcome` restarts catch-up.
-    fn send_catch_up_requests(&mut self, now: Instant) {
-        let texts = self.catch_up.requests(now, &mut self.random);
+    fn send_catch_up_requests(&mut self, _now: Instant) {
+        let texts = self.catch_up.requests(&mut self.random);
         if self.close_by.is_none() {
             for text in texts {
                 self.write(text);

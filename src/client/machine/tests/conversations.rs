@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use super::*;
 
-/// Longer than the interval between two batches of catch-up requests.
+/// Longer than the first delay before a catch-up request is retried.
 const REQUEST_DELAY: Duration = Duration::from_millis(200);
 
 /// Returns the position at `offset` in epoch `e`.
@@ -88,7 +88,11 @@ impl Member {
 
     /// Waits for the next batch of catch-up requests and returns it.
     fn requests(&mut self) -> Vec<Value> {
-        self.script.advance(REQUEST_DELAY);
+        self.requests_within(REQUEST_DELAY)
+    }
+
+    fn requests_within(&mut self, time: Duration) -> Vec<Value> {
+        self.script.advance(time);
         self.script
             .take_writes()
             .into_iter()
@@ -276,18 +280,50 @@ fn expired_or_rejected_history_is_reported_as_a_gap() {
 fn limits_concurrent_history_requests() {
     let mut member = Member::new();
     member.reconnect();
-    let rooms: Vec<_> = (0..20)
+    let rooms: Vec<_> = (0..70)
         .map(|number| listed(&number.to_string(), 0, 1))
         .collect();
     member.reply_with_room_list(json!({"rooms": rooms}));
-    // The 20 rooms are fetched at most 8 at a time.
-    for expected in [8, 8, 4, 0] {
-        let requests = member.requests();
+    for expected in [32, 32, 6, 0] {
+        let requests = member.requests_within(Duration::ZERO);
         assert_eq!(requests.len(), expected);
         for request in requests {
             member.reply_with_page(&request, &[], 1, false);
         }
     }
+}
+
+#[test]
+fn reconnect_lists_only_the_rooms_whose_tags_differ() {
+    let tagged = |room: u64, top, tag: u64| {
+        let mut item = listed(&room.to_string(), 4, top);
+        item["tag"] = tag.into();
+        item
+    };
+    let mut member = Member::new();
+    member.reconnect();
+    let rooms: Vec<_> = (0..20).map(|room| tagged(room, 4, room)).collect();
+    member.reply_with_room_list(json!({"rooms": rooms}));
+
+    // Room 1 has a new message, the user has left room 3, and room 4 did not respond.
+    member.reconnect();
+    let mut tags: Vec<_> = (5..20).step_by(2).map(|n| (n.to_string(), n)).collect();
+    tags.push(("1".to_owned(), 101));
+    let changed = json!({"buckets": [1], "tags": tags});
+    let reply = json!({"rooms": [], "changed": changed, "unavailable": ["4"]});
+    assert_eq!(member.reply_with_room_list(reply)["sums"], json!([90, 100]));
+    let reply = json!({"rooms": [tagged(1, 5, 101), tagged(4, 4, 4)]});
+    assert_eq!(
+        member.reply_with_room_list(reply)["only"],
+        json!(["1", "4"])
+    );
+    let request = member.expect_history_since(4);
+    member.reply_with_page(&request, &[message("1", 5)], 5, false);
+    member.receive(&message("7", 6));
+    assert_eq!(member.entries(), "m5 m6");
+
+    member.reconnect();
+    assert_eq!(member.expect_request("rooms")["sums"], json!([90, 197]));
 }
 
 #[test]
