@@ -11,8 +11,8 @@ import esbuild from "esbuild";
  * import them do not pay for them.
  */
 const BYTES_MAX = {
-  "index.js": 13 * 1024,
-  "live/index.js": 11 * 1024,
+  "index.js": 13.25 * 1024,
+  "live/index.js": 11.25 * 1024,
   "storage.js": 1.5 * 1024,
 };
 

@@ -1,9 +1,9 @@
 // Catches up on the user's conversations after a reconnect.
 //
 // Members receive a room's entries (messages and changes) without joining it, but nodes do not
-// replay missed entries on connect. The client therefore lists the user's rooms on every
-// connection. After a reconnect, it pages through each room's history from its last position, and
-// holds back live entries until the history has caught up with them. It does not use `join` for
+// replay missed entries on connect. The client therefore lists the user's rooms, and after a
+// reconnect, those that have changed. It pages through each one's history from its last position,
+// and holds back live entries until the history has caught up with them. It does not use `join` for
 // this, because joins are visible to other users.
 //
 // Replies can overtake live entries, and the user may read those entries on another device, so
@@ -13,6 +13,7 @@
 
 import { createBackoff } from "./backoff.js";
 import { advance, hasReached, positionOf } from "./position.js";
+import { changedRooms, sumsOf } from "./tags.js";
 import { newId, take } from "./wire.js";
 
 /** @typedef {import("../index.d.ts").Position} Position */
@@ -21,6 +22,7 @@ import { newId, take } from "./wire.js";
  * - `cursor`: everything up to this position has been received
  * - `start`: the `start` reported to the first session that had this membership
  * - `top`: live entries up to this position are duplicates
+ * - `listed`: the room's `tag` and `top` when it was last listed
  * - `isBehind`: the entries after `cursor` must be fetched before live entries are delivered
  * - `isFetching`: a history request is scheduled or in flight. Never set for a room that this
  *   connection has not seen yet
@@ -31,6 +33,7 @@ import { newId, take } from "./wire.js";
  *   cursor?: Position,
  *   start?: Position,
  *   top?: Position,
+ *   listed?: {tag: number, top: Position},
  *   isBehind?: boolean,
  *   isFetching?: boolean,
  *   held: any[],
@@ -38,12 +41,9 @@ import { newId, take } from "./wire.js";
  * }} Conversation
  */
 
-/**
- * Maximum number of requests per `PACE_MS`. Leaves most of the node's limit of 200 requests per
- * second to the application.
- */
-const REQUESTS_MAX = 8;
-const PACE_MS = 100;
+/** Maximum number of requests in flight. The application's requests wait behind them. */
+const REQUESTS_MAX = 32;
+const RETRY_MIN_MS = 100;
 const RETRY_MAX_MS = 5_000;
 /**
  * Maximum number of held entries per room. On overflow, the oldest is dropped and later fetched
@@ -70,11 +70,21 @@ export function createCatchUp(host, joined, deliver) {
    * @type {Map<string, Conversation | null>}
    */
   const pending = new Map();
-  const backoff = createBackoff(PACE_MS, PACE_MS, RETRY_MAX_MS);
+  const backoff = createBackoff(RETRY_MIN_MS, RETRY_MIN_MS, RETRY_MAX_MS);
   /**
-   * The next page of the room list, or `undefined` once the list is complete. `partial` is set if
-   * an earlier page omitted a room or its `start`. `only` names rooms that paging may have missed.
-   * @type {{after?: string, partial?: boolean, only?: string[]} | undefined}
+   * The rooms that wait for a history request. Those in the first queue hold back live entries.
+   * @type {Set<Conversation>[]}
+   */
+  const queues = [new Set(), new Set()];
+  /**
+   * The next page of the room list, or `undefined` once the list is complete.
+   * - `partial`: an earlier page omitted a room or its `start`
+   * - `paged`: the list has several pages, so it may omit a room that the user is a member of
+   * - `only`: rooms that have changed, or that paging may have missed
+   * - `sums`: those of the request in flight
+   * @type {{
+   *   after?: string, partial?: boolean, paged?: boolean, only?: string[], sums?: number[],
+   * } | undefined}
    */
   let nextListPage;
   /**
@@ -99,11 +109,11 @@ export function createCatchUp(host, joined, deliver) {
    */
   function add(
     name,
-    { cursor, start } = {},
+    { cursor, start, listed } = {},
     isBehind = connectionCount > 1 && nextListPage && !joined.has(name),
   ) {
     /** @type {Conversation} */
-    const room = { name, cursor, start, isBehind, held: [], liveCount: 0 };
+    const room = { name, cursor, start, listed, isBehind, held: [], liveCount: 0 };
     conversations.set(name, room);
     return room;
   }
@@ -113,9 +123,21 @@ export function createCatchUp(host, joined, deliver) {
    * @param {Conversation} room
    */
   function scheduleFetch(room) {
-    if (room.isFetching || !room.isBehind || !room.cursor) return;
+    if (!room.isBehind || !room.cursor) return;
     room.isFetching = true;
+    queues[room.held.length ? 0 : 1].add(room);
     scheduleNow();
+  }
+
+  /**
+   * Catches up on a room whose last entry is at `top`.
+   * @param {Conversation} room
+   * @param {Position} top
+   */
+  function catchUpTo(room, top) {
+    if (!room.isBehind || room.isFetching) return;
+    if (hasReached(room.cursor, top)) release(room);
+    else scheduleFetch(room);
   }
 
   /**
@@ -144,11 +166,21 @@ export function createCatchUp(host, joined, deliver) {
    * Handles a page of the room list.
    * @param {any} reply
    */
-  function onListPage({ rooms = [], unavailable, partial = false, next }) {
-    const { after, only } = nextListPage ?? {};
+  function onListPage({ rooms = [], unavailable, partial = false, next, changed }) {
+    const { only, sums, paged = !!next } = nextListPage ?? {};
     if (next && connectionCount > 1) mayOmitRooms = true;
-    partial ||= nextListPage?.partial || unavailable?.length > 0;
-    for (const { room: name, read, top, start } of rooms) {
+    let named = only?.slice(NAMED_MAX) ?? [];
+    if (sums && changed) {
+      const names = changedRooms(conversations, sums, { changed, unavailable });
+      for (const [name, room] of conversations) {
+        if (names.has(name)) room.listed = undefined;
+        else if (room.listed) catchUpTo(room, room.listed.top);
+      }
+      named = [...names];
+    } else {
+      partial ||= nextListPage?.partial || unavailable?.length > 0;
+    }
+    for (const { room: name, read, top, start, tag } of rooms) {
       // Without `start`, the session is not subscribed to this room yet.
       partial ||= !start;
       if (!start) continue;
@@ -157,13 +189,15 @@ export function createCatchUp(host, joined, deliver) {
       // A room first seen after a reconnect starts at the read position. Offsets increase across
       // epochs unless data was lost, in which case either position is valid.
       room.cursor ??= room.isBehind && read.offset < first.offset ? read : first;
-      if (!room.isBehind || room.isFetching) continue;
-      if (hasReached(room.cursor, top)) release(room);
-      else room.isFetching = true;
+      room.listed = tag === undefined ? undefined : { tag, top };
+      catchUpTo(room, top);
     }
-    nextListPage = next ? { after: next, partial } : partial ? {} : undefined;
-    if (!next && partial) scheduleRetry();
-    if (nextListPage) return;
+    if (next || named.length) {
+      nextListPage = { partial, paged, ...(next ? { after: next } : { only: named }) };
+      return;
+    }
+    nextListPage = partial ? {} : undefined;
+    if (partial) return scheduleRetry();
     const omitted = [];
     for (const [name, room] of conversations) {
       if (!room.isBehind || room.isFetching) continue;
@@ -180,11 +214,11 @@ export function createCatchUp(host, joined, deliver) {
         }
         if (room.liveCount > HELD_MAX) emitGap(room);
         release(room);
-      } else if (!after && !only) {
+      } else if (!paged) {
         conversations.delete(name);
       }
     }
-    if (omitted.length) nextListPage = { only: omitted.slice(0, NAMED_MAX) };
+    if (omitted.length) nextListPage = { paged, only: omitted.slice(0, NAMED_MAX) };
   }
 
   /**
@@ -219,6 +253,7 @@ export function createCatchUp(host, joined, deliver) {
       mayOmitRooms = false;
       for (const [name, room] of conversations) add(name, room);
       pending.clear();
+      for (const queue of queues) queue.clear();
       backoff.reset();
       dueAt = notBefore = 0;
     },
@@ -241,21 +276,25 @@ export function createCatchUp(host, joined, deliver) {
       };
       if (nextListPage && !inFlight.has(null)) {
         const { after, only } = nextListPage;
-        send(null, { type: "rooms", ...(only ? { only } : { after, limit: PAGE_ITEMS }) });
+        const sums = (nextListPage.sums = after || only ? undefined : sumsOf(conversations.values()));
+        const selection = only ? { only: only.slice(0, NAMED_MAX) } : { after, sums, limit: PAGE_ITEMS };
+        send(null, { type: "rooms", tags: true, ...selection });
       }
-      // Prioritize rooms that are holding back live entries.
-      const rooms = [...conversations.values()].sort((a, b) => b.held.length - a.held.length);
-      for (const room of rooms) {
-        if (!room.isFetching || inFlight.has(room) || pending.size >= REQUESTS_MAX) continue;
-        room.liveCount = 0;
-        notBefore = host.now() + PACE_MS;
-        send(room, {
-          type: "history",
-          stream: `room:${room.name}`,
-          since: room.cursor,
-          changes: true,
-          limit: PAGE_ITEMS,
-        });
+      for (const queue of queues) {
+        for (const room of queue) {
+          if (pending.size >= REQUESTS_MAX) return;
+          queue.delete(room);
+          if (!room.isFetching || inFlight.has(room) || room !== conversations.get(room.name)) continue;
+          inFlight.add(room);
+          room.liveCount = 0;
+          send(room, {
+            type: "history",
+            stream: `room:${room.name}`,
+            since: room.cursor,
+            changes: true,
+            limit: PAGE_ITEMS,
+          });
+        }
       }
     },
 
@@ -275,6 +314,7 @@ export function createCatchUp(host, joined, deliver) {
         // Ignore the page if the room was restarted after the request was sent.
         onHistoryPage(room, reply);
       }
+      if (room?.isFetching) scheduleFetch(room);
       return true;
     },
 
@@ -287,7 +327,7 @@ export function createCatchUp(host, joined, deliver) {
     intercept(name, entry) {
       // The last page can overtake the entry that moved a room.
       if (mayOmitRooms && !nextListPage && !conversations.has(name) && !joined.has(name)) {
-        nextListPage = { only: [name] };
+        nextListPage = { paged: true, only: [name] };
         scheduleNow();
       }
       const room =

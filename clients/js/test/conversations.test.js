@@ -168,19 +168,27 @@ describe("a member", () => {
     assert.deepEqual(script.at(script.now).written().map(({ stream, since }) => [stream, since]), [["room:b", at(3)]]);
   });
 
-  it("with many rooms rate-limits its history requests", () => {
+  it("with many rooms keeps 32 history requests in flight, and never waits for a timer", () => {
     const { script, link } = member();
     const [next, [{ id }]] = reconnect(script, link);
     script.receive(next, { type: "rooms", id, rooms: Array.from({ length: 500 }, (_, room) => listed(`r${room}`, 1, 2)) });
-    const start = script.now;
-    let requested = 0;
-    for (; script.now < start + 1000; script.now += 1) {
-      for (const { id } of script.at(script.now).written()) {
-        requested += 1;
-        script.receive(next, { type: "history", id, ...at(2), top: at(2), messages: [] });
-      }
+    const rounds = [];
+    for (let requests; (requests = script.at(script.now).written()).length; ) {
+      rounds.push(requests.length);
+      for (const request of requests) script.receive(next, pageFor(request, 2));
     }
-    assert.equal(requested, 80);
+    assert.deepEqual(rounds, [...Array(15).fill(32), 20]);
+  });
+
+  it("fetches a room that has not changed if it never received what the last list showed", () => {
+    const script = scripted({ catchUp: true });
+    const link = script.connect();
+    const rooms = Array.from({ length: 20 }, (_, tag) => ({ ...listed(`r${tag}`, 1, 7, tag ? 7 : 5), tag }));
+    script.receive(link, { type: "rooms", id: script.at(0).written()[0].id, rooms });
+    const [next, [{ id, sums }]] = reconnect(script, link);
+    assert.deepEqual(sums, [90, 100]);
+    script.receive(next, { type: "rooms", id, rooms: [], changed: { buckets: [], tags: [] } });
+    assert.deepEqual(script.at(script.now).written().map(({ stream, since }) => [stream, since]), [["room:r0", at(5)]]);
   });
 
   it("with many rooms first catches up on those with buffered live messages", () => {
@@ -359,7 +367,7 @@ describe("a member", () => {
       const frames = [other(3), { type: "rooms", id: script.at(script.now).written()[0].id, rooms: [] }];
       for (const frame of isOvertaken ? frames.reverse() : frames) script.receive(next, frame);
       const [lookup] = script.at(script.now).written();
-      assert.deepEqual(lookup, { type: "rooms", id: lookup?.id, only: ["b"] });
+      assert.deepEqual(lookup, { type: "rooms", id: lookup?.id, tags: true, only: ["b"] });
       script.receive(next, { type: "rooms", id: lookup.id, rooms: [listed("b", 1, 3, 2)] });
       const [page] = script.at(script.now).written();
       assert.deepEqual(page.since, at(1));
@@ -509,7 +517,7 @@ describe("a member", () => {
     assert.deepEqual(script.actions("emit").map(([, name, { room }]) => [name, room]), [["member", "b"], ["member", "a"]]);
     const [next, [{ id }]] = reconnect(script, link);
     script.receive(next, { type: "rooms", id, rooms: ["a", "b"].map((room) => listed(room, 8, 9)) });
-    assert.deepEqual(script.at(script.now + 100).written().map(({ stream, since }) => [stream, since.offset]), [["room:b", 4], ["room:a", 8]]);
+    assert.deepEqual(script.at(script.now + 100).written().map(({ stream, since }) => [stream, since.offset]), [["room:a", 8], ["room:b", 4]]);
   });
 
   it("keeps a room that it was added to while an older list was in flight", () => {

@@ -32,11 +32,15 @@ class World {
     this.random = seededRandom(seed);
     let ticks = 0;
     this.rooms = ["a", "b", "c", "d"].map((name) => new Room(name, "alice", () => (ticks += 1)));
+    // With enough rooms, the client compares tags after a reconnect instead of reading the list.
+    this.quiet = Array.from({ length: seed % 2 ? 0 : 17 }, (_, number) => new Room(`q${number}`, "alice", () => (ticks += 1)));
+    for (const room of this.quiet) room.add("alice");
     this.pageMax = this.pick([2, 3, 1000, 1000]);
     for (const room of this.rooms) USERS.forEach((user) => room.add(user));
     for (let step = 0; step < 30; step += 1) this.write();
   }
 
+  all = () => [...this.rooms, ...this.quiet];
   chance = (probability) => this.random() < probability;
   pick = (items) => items[Math.floor(this.random() * items.length)];
   takeAny = (items) => items.splice(Math.floor(this.random() * items.length), 1)[0];
@@ -54,7 +58,7 @@ class World {
   }
 
   connect() {
-    for (const room of this.rooms) room.connect();
+    for (const room of this.all()) room.connect();
     Object.assign(this, { requests: [], replies: [], isConnected: true });
     this.session.online();
   }
@@ -68,10 +72,10 @@ class World {
   transport() {
     if (!this.isConnected) return void (this.chance(0.1) && this.connect());
     const room = this.pick(this.rooms);
-    const isDown = () => !this.faultsDisabled && this.chance(0.03);
+    const isDown = (room) => !this.faultsDisabled && !this.quiet.includes(room) && this.chance(0.03);
     const roll = this.random();
     if (roll < 0.5 && room.live.length) this.session.onFrame(room.live.shift());
-    else if (roll < 0.7 && this.requests.length) this.replies.push(...[handleRequest(this.rooms, this.takeAny(this.requests), { ...this, isDown }) ?? []].flat());
+    else if (roll < 0.7 && this.requests.length) this.replies.push(...[handleRequest(this.all(), this.takeAny(this.requests), { ...this, isDown }) ?? []].flat());
     else if (roll < 0.9 && this.replies.length) this.session.reply(this.takeAny(this.replies));
     else this.now += 40;
     this.session.tick();
@@ -144,12 +148,12 @@ function assertCounts(world, model, chats) {
 }
 
 function assertAgree(world, model, chats) {
-  const summaries = world.rooms.filter(({ members }) => members.has("alice")).map((room) => room.summary());
+  const summaries = world.all().filter(({ members }) => members.has("alice")).map((room) => room.summary());
   const expected = summaries.map((room) => (room.last ? { ...room, last: shown(room.last, "alice") } : room));
   const { status, rooms, unread } = model.snapshot();
   const byName = (all) => all.toSorted((one, other) => one.room.localeCompare(other.room));
   assert.equal(status, "live");
-  assert.deepEqual(byName(rooms), expected);
+  assert.deepEqual(byName(rooms), byName(expected));
   const total = (alerts, count) => expected.reduce((sum, room) => sum + (room.prefs.alerts === alerts ? room[count] : 0), 0);
   assert.equal(unread, total("all", "unread") + total("mentions", "mentions"));
   const times = rooms.map(({ last, added_ts }) => last?.ts ?? added_ts);
@@ -350,7 +354,7 @@ function followAsMember(world, { isRushed, joins }) {
   };
   const awaitsList = isRushed && world.chance(0.5);
   world.mayRead = (room) => !isRushed || awaitsList || received.get(room.stream).size > 0;
-  const disconnect = () => (!awaitsList || listed.size === world.rooms.length) && world.disconnect();
+  const disconnect = () => (!awaitsList || listed.size === world.all().length) && world.disconnect();
   // The client also cannot catch up on a room that it has never seen if the room moves between
   // pages of the list, so use a single page.
   if (isRushed) Object.assign(world, { listMax: 1000 }).connect();

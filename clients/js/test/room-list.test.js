@@ -14,7 +14,7 @@ import { handleRequest, Room } from "./support/model_node.js";
 function scripted() {
   let ticks = 0;
   const pending = [];
-  const script = { now: 0, replyMs: 10, padding: "", rooms: [], isDown: () => false };
+  const script = { now: 0, replyMs: 10, padding: "", rooms: [], isDown: () => false, compares: true };
   const request = (fields, done) => pending.push({ fields, done });
   const model = createModel({ now: () => script.now, date: () => script.now, random: () => 1, user: () => "alice", request });
   Object.assign(script, {
@@ -37,7 +37,7 @@ function scripted() {
       model.tick();
       const { fields, done } = pending.shift();
       const listed = script.rooms.filter((room) => !script.isMissing?.(room));
-      const reply = handleRequest(listed, fields, { pageMax: 1000, isDown: script.isDown });
+      const reply = handleRequest(listed, fields, { pageMax: 1000, isDown: script.isDown, compares: script.compares && !script.isMissing });
       if (script.isMissing) reply.partial = true;
       script.now += script.replyMs;
       done(error && errorFromWire(error), { ...reply, padding: script.padding.repeat(reply.rooms.length) });
@@ -165,8 +165,43 @@ describe("the room list", () => {
     assert.deepEqual([script.settle(), summaryOf(script)], [[25, 100, 400, "r5"], ["live", 199, 199]]);
   });
 
-  it("keeps its rows during a reconnect, and drops the rooms that the user has left", () => {
+  it("waits between neither its pages nor the rooms that it refetches after a reconnect", () => {
+    const script = scripted();
+    assert.equal(script.settle().length * script.replyMs, script.now);
+    script.model.offline();
+    for (const room of script.rooms) [room.send("bob"), room.connect()];
+    script.model.online();
+    const start = script.now;
+    assert.deepEqual([script.settle().length, script.now - start], [3, 3 * script.replyMs]);
+    assert.deepEqual(summaryOf(script), ["live", 200, 400]);
+  });
+
+  it("fetches only the rooms that have changed while it was offline", () => {
     const script = live();
+    const [sent, read, left, renamed, moved, reverted] = script.rooms;
+    reverted.changePrefs("none");
+    script.settle();
+    script.model.offline();
+    sent.send("bob");
+    read.read("alice", read.stored.at(-1).now);
+    left.remove("alice");
+    renamed.changeData();
+    moved.failOver();
+    reverted.changePrefs("all");
+    script.add("new");
+    for (const room of script.rooms) room.connect();
+    script.model.online();
+    assert.deepEqual([script.step(), summaryOf(script)], [25, ["stale", 200, 199]]);
+    assert.deepEqual(script.settle().map((only) => only.split(",").sort()), [["new", "r0", "r1", "r2", "r3", "r5"]]);
+    assert.deepEqual(summaryOf(script), ["live", 200, 199]);
+    // A room that was not fetched again applies frames as before.
+    script.rooms[9].send("bob");
+    for (const frame of script.rooms[9].live.splice(0)) script.model.onFrame(frame);
+    assert.deepEqual([script.names()[0], script.model.snapshot().unread], ["r9", 200]);
+  });
+
+  it("keeps its rows if a reconnect reads all pages, and drops the rooms that the user has left", () => {
+    const script = Object.assign(live(), { compares: false });
     script.model.offline();
     script.rooms[5].remove("alice");
     for (const room of script.rooms) room.connect();

@@ -1,11 +1,12 @@
 // The room list: the user's conversations with their last messages and unread counts.
 //
-// The list is read once per connection, page by page, and each page is shown as it arrives. After
-// that, live frames keep the rows up to date. If a frame does not carry enough information, only
-// the affected room is refetched.
+// The list is read page by page, and each page is shown as it arrives. After that, live frames keep
+// the rows up to date. If a frame does not carry enough information, only the affected room is
+// refetched. After a reconnect, so are only the rooms that have changed.
 
 import { createBackoff } from "../backoff.js";
 import { hasReached, positionOf } from "../position.js";
+import { changedRooms, sumsOf } from "../tags.js";
 import { byteLength, roomOf } from "../wire.js";
 import { applyChange, isEntry, isLoss, keyOf, targetOf, toSnapshot } from "./entries.js";
 import { previewOf } from "./preview.js";
@@ -13,13 +14,19 @@ import { View } from "./view.js";
 
 /** @typedef {import("../../index.d.ts").Conversation} Conversation */
 /** @typedef {import("../../index.d.ts").Position} Position */
-/** @typedef {import("../../index.d.ts").RoomList} RoomList */
+/**
+ * @typedef {Omit<import("../../index.d.ts").RoomList, "rooms"> & {
+ *   rooms: (import("../../index.d.ts").RoomList["rooms"][number] & {tag?: number})[],
+ *   changed?: import("../tags.js").Difference,
+ * }} Page
+ */
 /** @typedef {import("../../index.d.ts").StoredMessage} StoredMessage */
 /** @typedef {import("./view.js").Frame} Frame */
 /**
  * A conversation, and the state needed to maintain its unread counts.
  * - `shown`: the conversation as it appears in snapshots
  * - `top`: `shown` reflects all entries up to this position. Absent while the row is out of sync
+ * - `listed`: the `tag` and `top` that the node sent. Absent once a frame has affected the row
  * - `counted`: the newest unread messages, by offset. `from` is the offset at which each became
  *   unread, which for an open message is where it ended
  * - `older`: number of additional unread messages, all at or before `olderUpTo`
@@ -28,6 +35,7 @@ import { View } from "./view.js";
  * @typedef {{
  *   shown: Conversation,
  *   top?: Position,
+ *   listed?: {tag: number, top: Position},
  *   counted: Map<number, {from: number, isMention: boolean}>,
  *   older: number,
  *   olderMentions: number,
@@ -78,14 +86,16 @@ const activeAt = ({ last, added_ts: addedAt }) => last?.ts ?? addedAt ?? 0;
 /**
  * @param {Conversation} shown
  * @param {Position} [top]
+ * @param {number} [tag]
  * @returns {Row}
  */
-function rowOf(shown, top) {
+function rowOf(shown, top, tag) {
   const { last, unread, mentions } = shown;
   const open = last?.state === "open" ? [last.offset] : [];
   return {
     shown,
     top,
+    listed: top && tag !== undefined ? { tag, top } : undefined,
     counted: new Map(),
     older: unread,
     olderMentions: mentions,
@@ -199,19 +209,43 @@ export class List extends View {
   }
 
   /**
-   * Starts a pass over the pages.
+   * Finds the rooms that have changed, or else starts a pass over the pages.
    * @returns {import("./view.js").Job}
    */
   *load() {
-    const page = yield* this.#fetchPage({ limit: PAGE_ROOMS_MIN });
+    // A comparison lacks the unread counts of the rooms that have never been loaded.
+    const sums = this.#unreadAhead ? undefined : sumsOf(this.#rows.values());
+    const { changed, ...page } = yield* this.#fetchPage({ limit: PAGE_ROOMS_MIN, sums });
     this.#nonMemberRooms.clear();
     this.#refreshAt.clear();
     this.#unconfirmed = new Set([...this.#rows.keys(), ...this.unavailable]);
     this.#isPartial = false;
-    this.#addPage(page);
-    // A single page is a consistent snapshot of the whole list, so missing rooms are really gone.
-    if (!this.#nextPage) for (const room of this.#unconfirmed) this.#remove(room);
+    if (sums && changed) {
+      this.#keepUnchanged(changedRooms(this.#rows, sums, { ...page, changed }));
+    } else {
+      this.#addPage(page);
+      // A single page is a consistent snapshot of the whole list, so missing rooms are really gone.
+      if (!this.#nextPage) for (const room of this.#unconfirmed) this.#remove(room);
+    }
     this.#checkComplete();
+  }
+
+  /**
+   * Schedules a refetch of the changed rooms, and lets the others apply frames again.
+   * @param {Set<string>} changed
+   */
+  #keepUnchanged(changed) {
+    this.#nextPage = undefined;
+    this.#unconfirmed = new Set([...changed, ...this.unavailable]);
+    for (const room of this.#unconfirmed) this.#refreshAt.set(room, 0);
+    for (const [room, row] of this.#rows) {
+      if (changed.has(room)) row.listed = undefined;
+      row.top = row.listed?.top;
+    }
+  }
+
+  hasMoreToLoad() {
+    return this.#nextPage ? !this.#nextPageAt : this.#unconfirmed.size > 0;
   }
 
   extensionAt() {
@@ -229,7 +263,7 @@ export class List extends View {
     const page = request && (yield* this.#fetchPage(request));
     const due = [...this.#refreshAt].filter(([, at]) => at <= this.host.now());
     const only = due.slice(0, NAMED_MAX).map(([room]) => room);
-    const named = only.length ? yield { type: "rooms", only } : undefined;
+    const named = only.length ? yield { type: "rooms", only, tags: true } : undefined;
     // Replace rows only after the last reply. Until the frames received in the meantime are
     // replayed, the new rows may be older than the ones they replace.
     if (page) this.#addPage(page);
@@ -239,12 +273,12 @@ export class List extends View {
 
   /**
    * Fetches a page, and sizes the next one based on this one's duration and size.
-   * @param {{limit: number, after?: string}} request
-   * @returns {Generator<Frame, RoomList & {limit: number}, RoomList>}
+   * @param {{limit: number, after?: string, sums?: number[]}} request
+   * @returns {Generator<Frame, Page & {limit: number}, Page>}
    */
   *#fetchPage(request) {
     const sentAt = this.host.now();
-    const page = yield { type: "rooms", ...request };
+    const page = yield { type: "rooms", tags: true, ...request };
     const byTime = PAGE_MS / (this.host.now() - sentAt);
     const bySize = PAGE_BYTES / byteLength(JSON.stringify(page));
     const limit = request.limit * Math.min(Math.max(byTime, bySize), 4);
@@ -254,7 +288,7 @@ export class List extends View {
     };
   }
 
-  /** @param {RoomList & {limit: number}} page */
+  /** @param {Page & {limit: number}} page */
   #addPage(page) {
     const { next: after, limit, unread } = page;
     this.#add(page);
@@ -277,7 +311,7 @@ export class List extends View {
   }
 
   /**
-   * @param {RoomList} reply
+   * @param {Page} reply
    * @param {string[]} [named] the rooms that were requested by name
    */
   #add({ rooms, unavailable = [], partial }, named = []) {
@@ -288,17 +322,17 @@ export class List extends View {
     unavailable = [...unavailable, ...omitted];
     for (const room of named) if (!found.has(room)) this.#remove(room);
     for (const room of found) this.#settle(room);
-    for (const { top, start, last, ...fields } of rooms) {
+    for (const { top, start, tag, last, ...fields } of rooms) {
       this.#rows.set(
         fields.room,
-        rowOf(last ? { ...fields, last: toSnapshot(last, this.host.user()) } : fields, top),
+        rowOf(last ? { ...fields, last: toSnapshot(last, this.host.user()) } : fields, top, tag),
       );
     }
     const retryAt = unavailable.length && this.host.now() + this.#backoff.next(this.host.random());
     for (const room of unavailable) {
       // Keep the last known state, so that the room does not flicker in and out of the list.
       const row = this.#rows.get(room);
-      if (row) row.top = undefined;
+      if (row) row.top = row.listed = undefined;
       this.#refreshAt.set(room, retryAt);
     }
     this.unavailable = [...this.unavailable, ...unavailable];
@@ -341,6 +375,8 @@ export class List extends View {
    * @param {string} room
    */
   #refresh(room, at = 0) {
+    const row = this.#rows.get(room);
+    if (row) row.listed = undefined;
     // An unavailable room keeps its backoff.
     if (this.#nonMemberRooms.has(room) || this.unavailable.includes(room)) return;
     this.#refreshAt.set(room, Math.min(this.#refreshAt.get(room) ?? at, at));
@@ -404,6 +440,7 @@ export class List extends View {
     }
     if (hasReached(row.top, entry)) return;
     row.top = positionOf(entry);
+    row.listed = undefined;
     if (entry.type === "message") return this.#message(row, toSnapshot(entry, this.host.user()));
     let { last } = row.shown;
     if (last && keyOf(last) === targetOf(entry)) {
@@ -534,6 +571,7 @@ export class List extends View {
       return;
     }
     row.shown = { ...row.shown, ...changes };
+    row.listed = undefined;
     this.version += 1;
   }
 }

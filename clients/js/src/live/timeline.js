@@ -164,6 +164,10 @@ export class Timeline extends View {
     this.endJump(true);
   }
 
+  hasMoreToLoad() {
+    return this.wantsOlder || this.wantsNewer;
+  }
+
   extension() {
     return this.wantsOlder ? this.#loadOlder() : this.wantsNewer ? this.#loadNewer() : undefined;
   }

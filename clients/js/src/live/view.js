@@ -74,6 +74,9 @@ export class View {
   /** @type {{job: Job, log: Frame[], isFullLoad: boolean} | undefined} */
   #running;
   #dueAt = Infinity;
+  /** When the pace allows the next job. */
+  #pacedAt = 0;
+  /** When the backoff after a failure ends. */
   #notBefore = 0;
   /**
    * The jittered verification delay. It is drawn once per load, because the minimum of many draws
@@ -104,6 +107,11 @@ export class View {
   /** Returns when `extension` will next have a job. */
   extensionAt() {
     return this.extension() ? 0 : Infinity;
+  }
+
+  /** Returns whether the next extension is a further page, which need not keep the pace. */
+  hasMoreToLoad() {
+    return false;
   }
 
   /**
@@ -160,7 +168,7 @@ export class View {
   start() {
     this.stop();
     this.#retry.reset();
-    this.#dueAt = this.#notBefore = 0;
+    this.#dueAt = this.#pacedAt = this.#notBefore = 0;
   }
 
   /**
@@ -177,8 +185,10 @@ export class View {
 
   /** Returns when `tick` must next be called. */
   deadline() {
+    if (this.#running) return Infinity;
     const extensionAt = this.isLive ? this.extensionAt() : Infinity;
-    return this.#running ? Infinity : Math.max(Math.min(this.#dueAt, extensionAt), this.#notBefore);
+    const isPage = this.#dueAt > this.host.now() && this.hasMoreToLoad();
+    return Math.max(Math.min(this.#dueAt, extensionAt), isPage ? 0 : this.#pacedAt, this.#notBefore);
   }
 
   /** Starts the next job if one is due. */
@@ -186,7 +196,7 @@ export class View {
     const now = this.host.now();
     if (this.deadline() > now) return;
     const isFullLoad = this.#dueAt <= now;
-    this.#notBefore = now + PACE_MS;
+    this.#pacedAt = now + PACE_MS;
     this.verifyMs = (VERIFY_MS * (1 + this.host.random())) / 2;
     this.#running = {
       job: isFullLoad ? this.load() : /** @type {Job} */ (this.extension()),

@@ -108,7 +108,8 @@ export class Cluster {
     if (proxy) [proxy.target] = await freePorts(1);
     flags.push("--listen", `127.0.0.1:${proxy?.target ?? 0}`, ...(proxy ? ["--advertise-url", proxy.url] : []));
     if (!this.#flags.some((flag) => flag.startsWith("--data-dir"))) flags.push("--data-dir=none");
-    const child = spawn(binary, ["serve", ...flags, ...HIGH_LIMITS, ...this.#flags], { stdio: ["ignore", "pipe", "pipe"] });
+    if (!this.#flags.some((flag) => flag.startsWith("--message-rate"))) flags.push(...HIGH_LIMITS);
+    const child = spawn(binary, ["serve", ...flags, ...this.#flags], { stdio: ["ignore", "pipe", "pipe"] });
     let log = "";
     child.stderr.on("data", (data) => (log = (log + data).slice(-4000)));
     const exit = new Promise((resolve) => child.on("exit", (code, signal) => resolve({ code, signal })));

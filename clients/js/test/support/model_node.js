@@ -1,6 +1,8 @@
 // A model of a cluster's conversations, as seen by a single session of one user. Live frames and
 // replies are queued separately, so either can overtake the other.
 
+import { hash } from "node:crypto";
+
 /** Returns a seeded xorshift32 generator of numbers in [0, 1). */
 export function seededRandom(seed) {
   let state = Math.imul(seed, 0x9e3779b1) | 1;
@@ -8,6 +10,18 @@ export function seededRandom(seed) {
     for (const shift of [13, -17, 5]) state ^= shift > 0 ? state << shift : state >>> -shift;
     return (state >>> 0) / 2 ** 32;
   };
+}
+
+const tagOf = ({ start, ...room }) =>
+  hash("sha256", JSON.stringify(room, (key, value) => (key === "epoch" ? undefined : value)), "buffer").readUIntBE(0, 6);
+
+/** Returns the `changed` field of a comparison. */
+function compare(rooms, sums) {
+  const tags = rooms.map(({ room, tag }) => [room, tag]);
+  const inBucket = (bucket) => tags.filter(([, tag]) => tag % sums.length === bucket);
+  const sumOf = (bucket) => inBucket(bucket).reduce((sum, [, tag]) => (sum + tag) % 2 ** 48, 0);
+  const buckets = [...sums.keys()].filter((bucket) => sumOf(bucket) !== sums[bucket]);
+  return { buckets, tags: buckets.flatMap(inBucket) };
 }
 
 const at = ({ epoch, offset }) => ({ epoch, offset });
@@ -282,19 +296,21 @@ export class Room {
  * Handles a request and returns the reply, or undefined if the reply was queued with the live
  * frames. `isDown` decides whether a room's owner is currently unreachable.
  */
-export function handleRequest(rooms, request, { pageMax, listMax = pageMax, isDown }) {
-  const { type, id, after, only } = request;
+export function handleRequest(rooms, request, { pageMax, listMax = pageMax, isDown, compares = true }) {
+  const { type, id, after, only, sums } = request;
   const failed = (code, retry) => ({ type: "receipt", id, status: "failed", error: { code, message: code, retry } });
   const mine = rooms.filter((room) => room.members.has(room.user) && (!only || only.includes(room.name)));
   if (type === "rooms") {
     const down = mine.filter(isDown);
     const keyOf = ({ room, last, added_ts }) => `${(2e9 - (last?.ts ?? added_ts)).toFixed(6)} ${room}`;
     const all = mine.filter((room) => !down.includes(room)).map((room) => ({ ...room.summary(), top: at(room), start: room.start }));
+    if (request.tags) for (const room of all) room.tag = tagOf(room);
     const rest = all.filter((room) => !after || keyOf(room) > after).sort((one, other) => (keyOf(one) < keyOf(other) ? -1 : 1));
     const size = only ? only.length : Math.min(listMax, request.limit);
     const next = rest.length > size ? keyOf(rest[size - 1]) : undefined;
     const unread = all.reduce((sum, { prefs, unread, mentions }) => sum + { all: unread, mentions, none: 0 }[prefs.alerts], 0);
-    return { type, id, unread, rooms: rest.slice(0, size), next, unavailable: down.length ? down.map(({ name }) => name) : undefined };
+    const totals = { type, id, unread, unavailable: down.length ? down.map(({ name }) => name) : undefined };
+    return sums && compares ? { ...totals, rooms: [], changed: compare(all, sums) } : { ...totals, rooms: rest.slice(0, size), next };
   }
   if (type === "leave" || type === "unsubscribe") return { type: "receipt", id, status: "left" };
   const room = mine.find(({ name, stream }) => name === (request.rooms?.[0] ?? request.to ?? request).room || stream === request.stream);
