@@ -35,7 +35,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "admission app lines peers",
             "upstream",
             "error_log",
-            "allowance tunnel capacity config error holder metrics traffic wire",
+            "allowance tunnel capacity config error holder metrics traffic upload wire",
             "socket rules",
         ],
     ),

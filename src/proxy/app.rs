@@ -2,8 +2,9 @@
 //!
 //! Connections are reused as far as [`reuse`](crate::rules::reuse) allows. A request is never
 //! repeated once any of it has been written, so one that crosses the app's close of an idle
-//! connection fails. The short idle timeout makes sure that we normally close first.
+//! connection fails. The idle timeout makes sure that we normally close first.
 
+use std::collections::HashMap;
 use std::io::{self, ErrorKind};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::{Arc, Mutex};
@@ -11,17 +12,19 @@ use std::time::Duration;
 
 use ringpost_base::util::lock::locked;
 use tokio::net::lookup_host;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, timeout};
 
+use crate::capacity::Capacity;
 use crate::config::AppAddress;
-use crate::rules::reuse::{Suspension, Usage};
+use crate::rules::reuse::{Origin, Reuse, Suspension, Usage};
 use crate::socket::{Fence, Fenced, Socket, connect_tcp, connect_unix, is_exhaustion};
 use crate::upstream::{Pool, Upstream};
 
 /// Timeout for connecting to the app, which only expires if its listen backlog is full.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long an unused connection is kept. Among common servers, gunicorn closes first, after 2 s.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often idle connections are checked, which is well within the margin of their timeout.
+const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a connection is reused at most. When another process takes over the app's address, new
 /// WebSockets reach it at once, and a steady flow of deliveries must not stay with the old one.
 const LIFETIME: Duration = Duration::from_secs(10);
@@ -30,17 +33,22 @@ pub struct App {
     pub address: AppAddress,
     /// What its name resolved to at the last check, starting with the address that last worked.
     resolved: Mutex<Arc<[SocketAddr]>>,
-    idle: Mutex<(Pool, Suspension)>,
+    idle: Mutex<(HashMap<Origin, Pool>, Suspension)>,
+    /// Notified when the first connection becomes idle.
+    has_idle: Notify,
+    capacity: Arc<Capacity>,
     fence: Arc<Fence>,
     started_at: Instant,
 }
 
 impl App {
-    pub fn new(address: AppAddress, idle_max: usize, fence: Arc<Fence>) -> Self {
+    pub fn new(address: AppAddress, capacity: Arc<Capacity>, fence: Arc<Fence>) -> Self {
         Self {
             address,
             resolved: Mutex::default(),
-            idle: Mutex::new((Pool::new(IDLE_TIMEOUT, idle_max), Suspension::default())),
+            idle: Mutex::default(),
+            has_idle: Notify::new(),
+            capacity,
             fence,
             started_at: Instant::now(),
         }
@@ -49,16 +57,17 @@ impl App {
     /// Returns an idle connection if `usage` allows one, and otherwise a new one.
     pub async fn connection(&self, usage: Usage) -> io::Result<Upstream> {
         let is_single_use = {
-            let (pool, suspension) = &mut *locked(&self.idle);
-            if let Usage::Request(origin) = usage
+            let (pools, suspension) = &mut *locked(&self.idle);
+            if let Usage::Request(Some(origin)) = usage
                 && !suspension.is_active()
-                && let Some(upstream) = pool.take(Some(origin), |it| self.retire(it, suspension))
+                && let Some(pool) = pools.get_mut(&origin)
+                && let Some(upstream) = pool.take(|it| self.retire(it, suspension))
                 && !suspension.is_active()
             {
                 return Ok(upstream);
             }
             suspension.is_active()
-                && !(pool.is_empty() && suspension.is_trial_due(self.started_at.elapsed()))
+                && !(pools.is_empty() && suspension.is_trial_due(self.started_at.elapsed()))
         };
         // This is rare, and would otherwise enlarge every request's future.
         let mut upstream = Box::pin(self.connect()).await?;
@@ -74,8 +83,9 @@ impl App {
     }
 
     pub async fn connect(&self) -> io::Result<Upstream> {
+        let slot = self.capacity.count_outgoing(None);
         let socket = timeout(CONNECT_TIMEOUT, self.open_socket()).await??;
-        Upstream::new(Fenced::wrap(socket, &self.fence)).await
+        Upstream::new(Fenced::wrap(socket, &self.fence), slot).await
     }
 
     async fn open_socket(&self) -> io::Result<Socket> {
@@ -123,20 +133,56 @@ impl App {
 
     /// Keeps a connection whose exchange is complete for the next request. If it has closed,
     /// that counts against the app.
-    pub fn keep(&self, upstream: Upstream) {
-        if upstream.opened_at.elapsed() < LIFETIME {
-            locked(&self.idle).0.put(upstream);
+    pub fn keep(&self, upstream: Upstream, reuse: Reuse) {
+        if upstream.opened_at.elapsed() >= LIFETIME {
+            return;
+        }
+        let pools = &mut locked(&self.idle).0;
+        if pools.is_empty() {
+            self.has_idle.notify_one();
+        }
+        let pool = pools.entry(reuse.origin).or_default();
+        pool.put(upstream, Instant::now() + reuse.idle_timeout);
+    }
+
+    /// Closes the idle connection of a client that has gone, unless it is on trial.
+    pub fn forget(&self, origin: Origin) {
+        let (pools, suspension) = &mut *locked(&self.idle);
+        if !suspension.is_active()
+            && let Some(mut pool) = pools.remove(&origin)
+        {
+            pool.expire(Instant::now(), |it| self.retire(it, suspension));
+        }
+    }
+
+    /// Closes all idle connections but a few for deliveries, because their descriptors or ports are
+    /// needed.
+    pub fn make_room(&self) {
+        let pools = &mut locked(&self.idle).0;
+        pools.retain(|origin, _| *origin == Origin::APP);
+        pools.shrink_to_fit();
+        if let Some(pool) = pools.get_mut(&Origin::APP) {
+            pool.limit(self.capacity.spare);
         }
     }
 
     /// Closes idle connections. Never returns.
     pub async fn expire(&self) {
         loop {
-            let next = {
-                let (pool, suspension) = &mut *locked(&self.idle);
-                pool.expire(|it| self.retire(it, suspension))
+            sleep(SWEEP_INTERVAL).await;
+            let is_empty = {
+                let (pools, suspension) = &mut *locked(&self.idle);
+                let now = Instant::now();
+                pools.retain(|_, pool| {
+                    pool.expire(now, |it| self.retire(it, suspension));
+                    !pool.is_empty()
+                });
+                pools.shrink_to(2 * pools.len());
+                pools.is_empty()
             };
-            sleep_until(next.unwrap_or_else(|| Instant::now() + IDLE_TIMEOUT)).await;
+            if is_empty {
+                self.has_idle.notified().await;
+            }
         }
     }
 

@@ -1,8 +1,9 @@
-//! Limits long-lived connections, so that a full node can still pass requests to its users.
+//! Limits connections, so that a full node can still pass messages to its users.
 //!
-//! Each WebSocket or event stream takes two file descriptors, and one of the local ports that exist
-//! for each destination. If streams took the last of either, every delivery would fail. So a
-//! reserve is kept, and whatever else outsiders can keep open gets only a part of it.
+//! Each connection takes a file descriptor, and an outgoing one also takes one of the local ports
+//! that exist for each destination. If clients took the last of either, every delivery would fail.
+//! So a reserve is kept. WebSockets and event streams get none of it, and clients' other requests
+//! only half.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -10,28 +11,29 @@ use std::sync::{Arc, Mutex};
 use ringpost_base::util::lock::locked;
 
 use crate::rules::member::ProcessId;
+use crate::rules::reuse::Usage;
 
 /// How many connections are kept free for requests, unless that is more than a quarter of all.
 const RESERVE: usize = 1024;
 
-/// The node that a stream leads to, or `None` for this node's app.
+/// The node that a connection leads to, or `None` for this node's app.
 type Destination = Option<ProcessId>;
 
 pub struct Capacity {
-    /// The number of incoming connections and streams that the open file limit allows together.
+    /// The number of connections that the open file limit allows outside the reserve.
     by_files: usize,
-    /// The number of streams that the local ports allow, for each destination that needs them.
+    /// The same for the local ports of each destination that needs them.
     by_ports: usize,
-    /// How many connections each kind that may be idle can take from the reserve: those to the app,
-    /// and those of strangers on the admin port. Clients get twice that.
+    /// An eighth of the reserved files, and a quarter of the reserved ports. A full node keeps that
+    /// many idle connections for deliveries, and strangers on the admin port may take as many.
     pub spare: usize,
     app_needs_ports: bool,
-    streams: Mutex<Counts>,
+    counts: Mutex<Counts>,
 }
 
 #[derive(Default)]
 struct Counts {
-    /// The incoming connections on all ports, and the outgoing one of each stream.
+    /// All incoming and outgoing connections, except those for heartbeats.
     files: usize,
     by_destination: HashMap<Destination, usize>,
 }
@@ -52,7 +54,7 @@ impl Capacity {
             by_ports,
             spare: (file_reserve / 8).min(port_reserve / 4).max(1),
             app_needs_ports,
-            streams: Mutex::default(),
+            counts: Mutex::default(),
         })
     }
 
@@ -62,56 +64,72 @@ impl Capacity {
 
     /// Counts an incoming connection until the returned value is dropped.
     pub fn count_incoming(self: &Arc<Self>) -> Incoming {
-        locked(&self.streams).files += 1;
+        locked(&self.counts).files += 1;
         Incoming(Arc::clone(self))
     }
 
     /// Fails if a client's new connection would leave too few files for deliveries and probes.
     pub fn admit_client(&self) -> Result<(), String> {
-        check_files(locked(&self.streams).files, self.by_files + 2 * self.spare)
+        check_files(locked(&self.counts).files, self.by_files + 2 * self.spare)
     }
 
     /// Returns why new streams are rejected, at least for one destination.
     pub fn why_full(&self) -> Option<String> {
-        let streams = locked(&self.streams);
-        let mut destinations = streams.by_destination.keys().chain([&None]);
-        destinations.find_map(|destination| self.check(&streams, destination).err())
+        let counts = locked(&self.counts);
+        let mut destinations = counts.by_destination.keys().chain([&None]);
+        destinations.find_map(|destination| self.check(&counts, destination, 0).err())
     }
 
-    /// Fails if there is no room for a new stream.
-    fn check(&self, streams: &Counts, destination: &Destination) -> Result<(), String> {
-        check_files(streams.files, self.by_files)?;
-        let count = *streams.by_destination.get(destination).unwrap_or(&0);
-        if count >= self.by_ports && self.needs_ports(destination.as_ref()) {
+    /// Fails if there is no room for another connection for this purpose.
+    pub fn admit(&self, usage: Usage, destination: Destination) -> Result<(), String> {
+        let from_reserve = match usage {
+            Usage::DELIVERY => return Ok(()),
+            Usage::Request(_) => 2 * self.spare,
+            Usage::Stream => 0,
+        };
+        self.check(&locked(&self.counts), &destination, from_reserve)
+    }
+
+    /// Fails if the connections have used up all but the reserve, and `extra` ports and twice as
+    /// many files from that.
+    fn check(
+        &self,
+        counts: &Counts,
+        destination: &Destination,
+        extra: usize,
+    ) -> Result<(), String> {
+        check_files(counts.files, self.by_files + 2 * extra)?;
+        let count = *counts.by_destination.get(destination).unwrap_or(&0);
+        if count >= self.by_ports + extra && self.needs_ports(destination.as_ref()) {
             return Err(format!(
-                "{count} streams are all that the local ports allow (net.ipv4.ip_local_port_range)"
+                "{count} connections are all that the local ports allow \
+                 (net.ipv4.ip_local_port_range)"
             ));
         }
         Ok(())
     }
 
-    /// Counts a new stream until the returned slot is dropped.
-    pub fn reserve(self: &Arc<Self>, destination: Destination) -> Result<Slot, String> {
-        let streams = &mut *locked(&self.streams);
-        self.check(streams, &destination)?;
-        streams.files += 1;
-        *streams.by_destination.entry(destination).or_default() += 1;
+    /// Counts an outgoing connection until the returned slot is dropped.
+    pub fn count_outgoing(self: &Arc<Self>, destination: Destination) -> Slot {
+        let counts = &mut *locked(&self.counts);
+        counts.files += 1;
+        *counts.by_destination.entry(destination).or_default() += 1;
         let capacity = Arc::clone(self);
-        Ok(Slot {
+        Slot {
             capacity,
             destination,
-        })
+        }
     }
 
     /// Returns the name of each resource, how much of it is in use, and its limit. For ports, that
     /// is the fullest destination.
     pub fn usage(&self) -> [(&'static str, usize, usize); 2] {
-        let streams = locked(&self.streams);
-        let all = streams.by_destination.iter();
-        let counts = all.filter_map(|(to, count)| self.needs_ports(to.as_ref()).then_some(*count));
+        let counts = locked(&self.counts);
+        let all = counts.by_destination.iter();
+        let ports = all.filter_map(|(to, count)| self.needs_ports(to.as_ref()).then_some(*count));
         [
-            ("files", streams.files, self.by_files),
-            ("ports", counts.max().unwrap_or(0), self.by_ports),
+            ("files", counts.files, self.by_files),
+            ("ports", ports.max().unwrap_or(0), self.by_ports),
         ]
     }
 }
@@ -129,7 +147,7 @@ pub struct Incoming(Arc<Capacity>);
 
 impl Drop for Incoming {
     fn drop(&mut self) {
-        locked(&self.0.streams).files -= 1;
+        locked(&self.0.counts).files -= 1;
     }
 }
 
@@ -140,13 +158,13 @@ pub struct Slot {
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        let streams = &mut *locked(&self.capacity.streams);
-        streams.files -= 1;
-        let count = streams.by_destination.get_mut(&self.destination);
+        let counts = &mut *locked(&self.capacity.counts);
+        counts.files -= 1;
+        let count = counts.by_destination.get_mut(&self.destination);
         let count = count.expect("this slot is counted");
         *count -= 1;
         if *count == 0 {
-            streams.by_destination.remove(&self.destination);
+            counts.by_destination.remove(&self.destination);
         }
     }
 }
@@ -155,9 +173,30 @@ impl Drop for Slot {
 mod tests {
     use super::*;
 
-    fn fill(capacity: &Arc<Capacity>, to: Option<&str>) -> Vec<Slot> {
+    fn fill_with(capacity: &Arc<Capacity>, usage: Usage, to: Option<&str>) -> Vec<Slot> {
         let to = to.map(|id| ProcessId(id.len() as u64));
-        std::iter::from_fn(|| capacity.reserve(to).ok()).collect()
+        let open = || {
+            capacity
+                .admit(usage, to)
+                .ok()
+                .map(|()| capacity.count_outgoing(to))
+        };
+        std::iter::from_fn(open).collect()
+    }
+
+    fn fill(capacity: &Arc<Capacity>, to: Option<&str>) -> Vec<Slot> {
+        fill_with(capacity, Usage::Stream, to)
+    }
+
+    #[test]
+    fn clients_requests_leave_half_of_the_reserve_to_deliveries() {
+        for (files, ports, expected) in [(2048, 28_232, 1792), (1 << 20, 28_232, 27_720)] {
+            let capacity = Capacity::new(Some(files), Some(ports), true);
+            let requests = fill_with(&capacity, Usage::Request(None), None);
+            assert_eq!(requests.len(), expected);
+            assert!(capacity.admit(Usage::Stream, None).is_err());
+            assert_eq!(capacity.admit(Usage::DELIVERY, None), Ok(()));
+        }
     }
 
     #[test]

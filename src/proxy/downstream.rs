@@ -26,10 +26,11 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use ringpost_base::id::NodeId;
 use ringpost_base::util::lock::{POISONED, locked};
 use tokio::io::AsyncWriteExt as _;
+use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::error::{Cause, Error};
+use crate::error::{Body, Cause, Error};
 use crate::error_log::Summary;
 use crate::forward::{Forwarder, Reply};
 use crate::rules::headers::{
@@ -41,6 +42,7 @@ use crate::rules::reuse::{Origin, Usage};
 use crate::rules::target::Key;
 use crate::socket::{BUFFER_BYTES, Lent, Socket};
 use crate::tunnel::{Tunnel, Upgraded};
+use crate::upload::Upload;
 
 /// How long a connection may wait for a further request. nginx has the same default.
 const KEEP_ALIVE: Duration = Duration::from_secs(75);
@@ -78,7 +80,7 @@ impl Exchange<'_> {
         mut head: Parts,
         body: Incoming,
         key: Option<&[u8]>,
-        origin: Origin,
+        origin: Option<Origin>,
     ) -> Result<Reply, Error> {
         if node.handoff.is_some() && key.is_some_and(|key| key.len() > KEY_BYTES_MAX) {
             return Err(Error::KeyTooLong);
@@ -99,14 +101,33 @@ impl Exchange<'_> {
         let result = match node.route(key, usage).await {
             Ok(route) => {
                 wait.sent_to = Some(node.destination(&route.lease).clone());
-                let request = Request::from_parts(head, body.boxed());
-                node.send(route, request, &self.summary, self.reset).await
+                let (body, stalled) = watch_progress(body, self.reset);
+                let request = Request::from_parts(head, body);
+                tokio::select! {
+                    biased;
+                    result = node.send(route, request, &self.summary, self.reset) => result,
+                    Some(Ok(())) = stalled => Err(Error::Stalled),
+                }
             }
             Err(error) => Err(error),
         };
         wait.is_over = true;
         result
     }
+}
+
+/// Returns the body, and a future that completes if it stalls. Once that future is gone, the
+/// response has begun, so a stall cancels `reset` instead.
+fn watch_progress(
+    body: Incoming,
+    reset: &CancellationToken,
+) -> (Body, OptionFuture<oneshot::Receiver<()>>) {
+    if body.is_end_stream() {
+        return (body.boxed(), None.into());
+    }
+    let ((stall, stalled), reset) = (oneshot::channel(), reset.clone());
+    let on_stall = move || stall.send(()).unwrap_or_else(|()| reset.cancel());
+    (Upload::new(body, on_stall).boxed(), Some(stalled).into())
 }
 
 /// A client's wait for a response. It is recorded on drop, which also happens if the client leaves.

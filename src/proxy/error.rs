@@ -32,6 +32,10 @@ pub enum Error {
     KeyTooLong,
     #[error("the request's body is malformed or incomplete; the app may have seen its start")]
     BadBody,
+    #[error(
+        "the request's body has made no progress for a minute; the app may have seen its start"
+    )]
+    Stalled,
     #[error("the request's head exceeds --max-header-bytes, or has too many lines")]
     HeadTooLarge,
     #[error("an API key from --api-keys-file is required: send \"Authorization: Bearer KEY\"")]
@@ -112,6 +116,7 @@ impl Error {
             Self::BadRequest(_) | Self::Keyless(_) | Self::KeyTooLong | Self::BadBody => {
                 StatusCode::BAD_REQUEST
             }
+            Self::Stalled => StatusCode::REQUEST_TIMEOUT,
             Self::HeadTooLarge => StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
             Self::Unauthorized => StatusCode::UNAUTHORIZED,
             Self::Forbidden(_) => StatusCode::FORBIDDEN,

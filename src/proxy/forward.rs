@@ -26,7 +26,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::allowance::Allowance;
 use crate::app::App;
-use crate::capacity::{Capacity, Slot};
+use crate::capacity::Capacity;
 use crate::cluster::Cluster;
 use crate::config::ProxyConfig;
 use crate::error::{Body, Cause, Error, full, owning, with_sources};
@@ -78,6 +78,15 @@ pub struct Route {
     upstream: Upstream,
     pub lease: Lease,
     usage: Usage,
+}
+
+/// What becomes of a connection once its exchange is complete.
+#[derive(Clone, Copy)]
+enum Afterward {
+    Close,
+    /// Both ends of a connection between nodes are ours, so anyone may use it.
+    KeepForPeer(ProcessId),
+    KeepForApp(Reuse),
 }
 
 /// A response, and what becomes of the connection that it is sent on.
@@ -227,8 +236,8 @@ impl Forwarder {
             return Err(Refusal::Final("it is stopping".to_owned()));
         }
         if member.process != self.cluster.process {
-            let slot = self.reserve(usage, Some(member.process))?;
-            let lease = Lease::new(&self.cluster, Destination::Peer(Arc::clone(member)), slot);
+            self.check_capacity(usage, Some(member.process))?;
+            let lease = Lease::new(&self.cluster, Destination::Peer(Arc::clone(member)));
             // A local request should not pay for the size of this future.
             let upstream = Box::pin(self.call(member, &Call::Offer(offer))).await?;
             return Ok(Route {
@@ -251,11 +260,20 @@ impl Forwarder {
         self.connect(hold, usage).await
     }
 
-    fn reserve(&self, usage: Usage, peer: Option<ProcessId>) -> Result<Option<Slot>, Refusal> {
-        let slot = (usage == Usage::Stream).then(|| self.capacity.reserve(peer));
+    fn check_capacity(&self, usage: Usage, peer: Option<ProcessId>) -> Result<(), Refusal> {
         // The log line names the request's target, which may have plenty of room.
         let full = |reason| Refusal::Final(format!("{} is full: {reason}", self.cluster.me));
-        slot.transpose().map_err(full)
+        self.with_room(|capacity| capacity.admit(usage, peer))
+            .map_err(full)
+    }
+
+    /// Runs a check of the capacity. Idle connections give way before it fails.
+    pub fn with_room(&self, check: impl Fn(&Capacity) -> Result<(), String>) -> Result<(), String> {
+        check(&self.capacity).or_else(|_| {
+            self.app.make_room();
+            self.peers.make_room();
+            check(&self.capacity)
+        })
     }
 
     async fn call(&self, member: &Member, call: &Call) -> Result<Upstream, Refusal> {
@@ -298,7 +316,8 @@ impl Forwarder {
             _counted: self.cluster.traffic.count_keyless(),
         };
         let destination = hold.map_or_else(keyless, Destination::Held);
-        let lease = Lease::new(&self.cluster, destination, self.reserve(usage, None)?);
+        self.check_capacity(usage, None)?;
+        let lease = Lease::new(&self.cluster, destination);
         let connection = self.app.connection(usage).await;
         match connection.inspect_err(|_| self.health.record_failure()) {
             Ok(upstream) => Ok(Route {
@@ -344,11 +363,8 @@ impl Forwarder {
         let (method, headers) = (request.method(), request.headers());
         let is_handshake = headers.contains_key(UPGRADE);
         let event_source = EventSource::of(method, headers);
-        let reuse = if route.upstream.is_single_use {
-            Reuse::Nobody
-        } else {
-            Reuse::after_request(route.usage, method, headers)
-        };
+        let reuse = Reuse::after_request(route.usage, method, headers);
+        let reuse = reuse.filter(|_| !route.upstream.is_single_use);
         // hyper drops the body once it has taken all of it.
         let unsent = has_body(headers).then(Arc::<()>::default);
         if let Some(unsent) = &unsent {
@@ -358,7 +374,7 @@ impl Forwarder {
             counts.forwarded.inc();
         } else {
             counts.requests.inc();
-            if reuse == Reuse::Nobody {
+            if reuse.is_none() {
                 // Otherwise, the app might find a second request in a body that it ignores.
                 request.headers_mut().entry(CONNECTION).or_insert(CLOSE);
             }
@@ -385,12 +401,13 @@ impl Forwarder {
         }
         let lease = &route.lease;
         let is_early = unsent.is_some_and(|it| Arc::strong_count(&it) > 1);
-        let reuse = match lease.peer() {
-            Some(_) if is_early => Reuse::Nobody,
-            // Both ends of a connection between nodes are ours, so `keep` lets anyone use it.
-            Some(_) => Reuse::SameAddress,
-            None if is_last_message(response.version(), response.headers()) => Reuse::Nobody,
-            None => reuse.after_response(response.status(), response.headers(), is_early),
+        let afterward = match lease.peer() {
+            Some(_) if is_early || route.usage == Usage::Stream => Afterward::Close,
+            Some(peer) => Afterward::KeepForPeer(peer.process),
+            None if is_last_message(response.version(), response.headers()) => Afterward::Close,
+            None => reuse
+                .and_then(|it| it.after_response(response.status(), response.headers(), is_early))
+                .map_or(Afterward::Close, Afterward::KeepForApp),
         };
         let mut upgraded = None;
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
@@ -408,13 +425,16 @@ impl Forwarder {
                 }
                 // A client repeats only a GET, and would take any other cut stream for a whole one.
                 let is_event_stream = may_end_anywhere && has_event_stream(&head);
-                let body = self.stream(route, reuse, body, is_event_stream, summary, reset);
+                let body = self.stream(route, afterward, body, is_event_stream, summary, reset);
                 Response::from_parts(head, body).into()
             }
-            Some(upgraded) => Reply {
-                response: Response::from_parts(head, full("")),
-                upgrade: Some((upgraded, route.lease)),
-            },
+            Some(upgraded) => {
+                route.lease.slot = Some(route.upstream.slot);
+                Reply {
+                    response: Response::from_parts(head, full("")),
+                    upgrade: Some((upgraded, route.lease)),
+                }
+            }
         })
     }
 
@@ -476,7 +496,7 @@ impl Forwarder {
     fn stream(
         self: &Arc<Self>,
         route: Route,
-        reuse: Reuse,
+        afterward: Afterward,
         mut body: Incoming,
         is_event_stream: bool,
         summary: &Summary,
@@ -486,7 +506,7 @@ impl Forwarder {
         let first = body.frame().now_or_never().flatten();
         let is_complete = body.is_end_stream() && !matches!(first, Some(Err(_)));
         if is_complete && route.upstream.is_ready() {
-            self.keep(route.upstream, route.lease.peer(), route.usage, reuse);
+            self.keep(route.upstream, afterward);
             let data = first.and_then(|frame| frame.ok()?.into_data().ok());
             return full(data.unwrap_or_default());
         }
@@ -503,7 +523,7 @@ impl Forwarder {
             let Route {
                 mut upstream,
                 lease,
-                usage,
+                ..
             } = route;
             if lease.peer().is_none() && !is_complete {
                 upstream.acknowledge_partial_response().await;
@@ -516,12 +536,12 @@ impl Forwarder {
                     log_overdue(lease.why_revoked());
                     reset.cancel();
                 },
-                () = end.closed() => if reuse != Reuse::Nobody
+                () = end.closed() => if !matches!(afterward, Afterward::Close)
                     && let Ok(ready) = timeout(SETTLE_TIMEOUT, upstream.ready()).await
                     // Otherwise, the client may have caused the close, by leaving.
                     && (ready.is_ok() || is_complete)
                 {
-                    this.keep(upstream, lease.peer(), usage, reuse);
+                    this.keep(upstream, afterward);
                 },
             }
         });
@@ -539,19 +559,11 @@ impl Forwarder {
     }
 
     /// Keeps a connection whose exchange is complete, if it may be reused.
-    fn keep(&self, mut upstream: Upstream, peer: Option<&Arc<Member>>, usage: Usage, reuse: Reuse) {
-        match (peer, usage, reuse) {
-            (_, _, Reuse::Nobody) | (_, Usage::Stream, _) => {}
-            (Some(peer), ..) => self.peers.keep(peer.process, upstream),
-            (None, Usage::Request(origin), Reuse::SameAddress) => {
-                // A connection that has carried a body stays with its origin.
-                upstream.reserved_for.get_or_insert(origin.any_connection());
-                self.app.keep(upstream);
-            }
-            (None, Usage::Request(origin), Reuse::SameOrigin) => {
-                upstream.reserved_for = Some(origin);
-                self.app.keep(upstream);
-            }
+    fn keep(&self, upstream: Upstream, afterward: Afterward) {
+        match afterward {
+            Afterward::Close => {}
+            Afterward::KeepForPeer(peer) => self.peers.keep(peer, upstream),
+            Afterward::KeepForApp(reuse) => self.app.keep(upstream, reuse),
         }
     }
 

@@ -36,19 +36,19 @@ pub struct Lease {
     pub entry: Option<ProcessId>,
     /// When the lease was first seen to be revoked, unless that was by a release.
     revoked_at: OnceLock<Instant>,
-    /// Set for a stream.
-    _slot: Option<Slot>,
+    /// Counts the connection once it has become a tunnel.
+    pub slot: Option<Slot>,
     _in_progress: TaskTrackerToken,
 }
 
 impl Lease {
-    pub fn new(cluster: &Arc<Cluster>, destination: Destination, slot: Option<Slot>) -> Self {
+    pub fn new(cluster: &Arc<Cluster>, destination: Destination) -> Self {
         Self {
             cluster: Arc::clone(cluster),
             destination,
             entry: None,
             revoked_at: OnceLock::new(),
-            _slot: slot,
+            slot: None,
             _in_progress: cluster.traffic.all.token(),
         }
     }

@@ -24,7 +24,7 @@
 //! 3. `ports` accepts requests from clients, from the app, and from other nodes.
 //! 4. `forward` takes a request to its target. It arrives on a `downstream` connection, and leaves
 //!    on an `upstream` one, to the `app` or to one of the `peers`. A `lease` says for how long, and
-//!    `capacity` whether there is room.
+//!    `capacity` whether there is room. `upload` gives up on a stalled body.
 //! 5. `tunnel` relays a WebSocket once the app has accepted it.
 //! 6. `error_log`, `advice` and [`metrics`] tell the operator what went wrong.
 //! 7. `node` starts all of this. The `driver` takes it through its lifecycle, in which it starts and
@@ -65,6 +65,7 @@ pub mod rules;
 mod socket;
 mod traffic;
 mod tunnel;
+mod upload;
 mod upstream;
 pub mod wire;
 

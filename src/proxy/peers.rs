@@ -14,7 +14,7 @@
 //! | `HANDOFF /`, with a message as JSON in `Handoff`, and any state as its body | 200 with a verdict, or nil |
 //!
 //! An offer's query is the request's origin, as `[ADDRESS],[CONNECTION]`, unless it is for a stream.
-//! Other bodies are in `MessagePack`.
+//! Without a connection, it has none. Other bodies are in `MessagePack`.
 
 use std::collections::HashMap;
 use std::fmt::Write as _;
@@ -33,8 +33,9 @@ use ringpost_cluster::ring::view::PeerId;
 use ringpost_net::peer::{PeerGate, raw};
 use serde::de::DeserializeOwned;
 use tokio::sync::Semaphore;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
+use crate::capacity::Capacity;
 use crate::error::{Body, full, with_sources};
 use crate::rules::headers::to_bytes;
 use crate::rules::holds::handoff::Message;
@@ -50,6 +51,8 @@ use crate::upstream::{Pool, Upstream};
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of idle connections to one peer.
 const IDLE_MAX: usize = 256;
+/// The same for a node that is short of descriptors or ports.
+const IDLE_WHEN_FULL: usize = 8;
 const SWEEP_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum number of new connections in progress to one peer. Further requests wait. A peer evicts
 /// unfinished handshakes beyond a few hundred, which a wave of reconnecting clients would exceed.
@@ -143,7 +146,7 @@ impl Call {
             _ => return None,
         };
         let usage = match request.uri().query() {
-            Some(origin) => Usage::Request(parse_origin(origin)?),
+            Some(origin) => Usage::Request(parse_origin(origin)),
             None => Usage::Stream,
         };
         Some(Self::Offer(Offer {
@@ -154,21 +157,23 @@ impl Call {
     }
 }
 
-fn with_origin(mut path: String, origin: Origin) -> String {
+fn with_origin(mut path: String, origin: Option<Origin>) -> String {
     // Enough for an IPv6 address and a `u64`. Writing to a string cannot fail.
     path.reserve(64);
     path.push('?');
-    let _ = origin.address.map(|it| write!(path, "{it}"));
+    let _ = origin
+        .and_then(|it| it.address)
+        .map(|it| write!(path, "{it}"));
     path.push(',');
-    let _ = origin.connection.map(|it| write!(path, "{it}"));
+    let _ = origin.map(|it| write!(path, "{}", it.connection));
     path
 }
 
 fn parse_origin(query: &str) -> Option<Origin> {
     let (address, connection) = query.split_once(',')?;
     Some(Origin {
+        connection: connection.parse().ok()?,
         address: address.parse().ok(),
-        connection: connection.parse().ok(),
     })
 }
 
@@ -224,6 +229,7 @@ pub async fn read_message<T: DeserializeOwned>(body: Incoming) -> io::Result<T> 
 /// The connections to other nodes.
 pub struct Peers {
     gate: Arc<PeerGate>,
+    capacity: Arc<Capacity>,
     peers: Mutex<HashMap<ProcessId, Peer>>,
 }
 
@@ -233,9 +239,13 @@ struct Peer {
 }
 
 impl Peers {
-    pub fn new(gate: Arc<PeerGate>) -> Self {
+    pub fn new(gate: Arc<PeerGate>, capacity: Arc<Capacity>) -> Self {
         let peers = Mutex::default();
-        Self { gate, peers }
+        Self {
+            gate,
+            capacity,
+            peers,
+        }
     }
 
     /// Makes an offer or a lookup. If `peer` accepts, returns the connection, on which the request
@@ -275,7 +285,7 @@ impl Peers {
         body: Bytes,
     ) -> io::Result<(Upstream, Response<Incoming>)> {
         let (idle, dials) = self.with(peer.process, |peer| {
-            (peer.idle.take(None, drop), Arc::clone(&peer.dials))
+            (peer.idle.take(drop), Arc::clone(&peer.dials))
         });
         // If the connection has broken since its last use, the peer may still be up.
         if let Some(mut upstream) = idle
@@ -283,6 +293,7 @@ impl Peers {
         {
             return Ok((upstream, response));
         }
+        let slot = self.capacity.count_outgoing(Some(peer.process));
         let _permit = dials.acquire().await;
         let (node, generation) = (peer.profile.id.clone(), peer.profile.generation);
         let connecting = raw::connect(
@@ -291,7 +302,7 @@ impl Peers {
             &peer.profile.address,
         );
         let socket = configure_peer(Box::pin(connecting).await?)?;
-        let mut upstream = Upstream::new(socket).await?;
+        let mut upstream = Upstream::new(socket, slot).await?;
         let response = upstream.send(call.to_request(body)).await;
         let response = response.map_err(|error| io::Error::other(error.into_error()))?;
         Ok((upstream, response))
@@ -299,12 +310,22 @@ impl Peers {
 
     /// Keeps a connection for the next call.
     pub fn keep(&self, peer: ProcessId, upstream: Upstream) {
-        self.with(peer, |peer| peer.idle.put(upstream));
+        self.with(peer, |peer| {
+            peer.idle.put(upstream, Instant::now() + IDLE_TIMEOUT);
+            peer.idle.limit(IDLE_MAX);
+        });
+    }
+
+    /// Closes most idle connections, because their descriptors or ports are needed.
+    pub fn make_room(&self) {
+        for peer in locked(&self.peers).values_mut() {
+            peer.idle.limit(IDLE_WHEN_FULL);
+        }
     }
 
     fn with<R>(&self, id: ProcessId, f: impl FnOnce(&mut Peer) -> R) -> R {
         f(locked(&self.peers).entry(id).or_insert_with(|| Peer {
-            idle: Pool::new(IDLE_TIMEOUT, IDLE_MAX),
+            idle: Pool::default(),
             dials: Arc::new(Semaphore::new(DIALS_MAX)),
         }))
     }
@@ -314,7 +335,8 @@ impl Peers {
         loop {
             sleep(SWEEP_INTERVAL).await;
             locked(&self.peers).retain(|_, peer| {
-                peer.idle.expire(drop).is_some() || Arc::strong_count(&peer.dials) > 1
+                peer.idle.expire(Instant::now(), drop);
+                !peer.idle.is_empty() || Arc::strong_count(&peer.dials) > 1
             });
         }
     }

@@ -1,12 +1,10 @@
 //! Outgoing HTTP connections, to the [app](crate::app) and to [other nodes](crate::peers).
 
-use std::collections::VecDeque;
 use std::error::Error as _;
 use std::future::poll_fn;
 use std::io;
 use std::sync::{Arc, Mutex, Weak};
 use std::task::Poll;
-use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use hyper::body::Incoming;
@@ -17,8 +15,9 @@ use ringpost_base::util::lock::{POISONED, locked};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::capacity::Slot;
 use crate::error::Body;
-use crate::rules::reuse::{Fate, Origin};
+use crate::rules::reuse::Fate;
 use crate::socket::{BUFFER_BYTES, IgnoreWriteErrors, Socket};
 use crate::tunnel::Upgraded;
 
@@ -26,8 +25,7 @@ use crate::tunnel::Upgraded;
 pub struct Upstream {
     sender: http1::SendRequest<Body>,
     socket: Weak<Mutex<Socket>>,
-    /// Who may use an idle connection to the app. Anyone may use one to a peer.
-    pub reserved_for: Option<Origin>,
+    pub slot: Slot,
     /// Set if the connection must not be kept after its first exchange.
     pub is_single_use: bool,
     pub opened_at: Instant,
@@ -35,7 +33,7 @@ pub struct Upstream {
 }
 
 impl Upstream {
-    pub async fn new(socket: Socket) -> io::Result<Self> {
+    pub async fn new(socket: Socket, slot: Slot) -> io::Result<Self> {
         let shared = Arc::new(Mutex::new(socket));
         let socket = Arc::downgrade(&shared);
         let (sender, connection) = http1::Builder::new()
@@ -49,7 +47,7 @@ impl Upstream {
         Ok(Self {
             sender,
             socket,
-            reserved_for: None,
+            slot,
             is_single_use: false,
             opened_at: Instant::now(),
             driver: AbortOnDropHandle::new(tokio::spawn(connection.with_upgrades())),
@@ -59,6 +57,10 @@ impl Upstream {
     /// Returns whether the previous exchange is complete, and the connection is still open.
     pub fn is_ready(&self) -> bool {
         self.sender.is_ready()
+    }
+
+    pub fn is_closed(&self) -> bool {
+        self.sender.is_closed()
     }
 
     /// Waits until the previous exchange is complete, or fails if the connection has closed.
@@ -100,7 +102,7 @@ impl Upstream {
 
     /// Closes an idle connection, and returns what had become of it.
     pub fn retire(self) -> Fate {
-        if !self.sender.is_closed() {
+        if !self.is_closed() {
             return Fate::StayedOpen;
         }
         match self.driver.now_or_never() {
@@ -125,63 +127,47 @@ impl Upstream {
     }
 }
 
-/// The idle connections to one destination. Those that have closed or expired are passed to `retire`.
+/// Idle connections that are interchangeable. Those that have closed or expired are passed to
+/// `retire`.
+#[derive(Default)]
 pub struct Pool {
-    /// Oldest first, with the time at which each expires.
-    idle: VecDeque<(Instant, Upstream)>,
-    idle_timeout: Duration,
-    /// Beyond this many, the oldest is closed.
-    idle_max: usize,
+    /// Least recently used first, with the time at which each expires.
+    idle: Vec<(Instant, Upstream)>,
 }
 
 impl Pool {
-    pub fn new(idle_timeout: Duration, idle_max: usize) -> Self {
-        let idle = VecDeque::new();
-        Self {
-            idle,
-            idle_timeout,
-            idle_max,
-        }
-    }
-
     pub fn is_empty(&self) -> bool {
         self.idle.is_empty()
     }
 
-    pub fn put(&mut self, upstream: Upstream) {
-        if self.idle.len() >= self.idle_max {
-            self.idle.pop_front();
+    pub fn put(&mut self, upstream: Upstream, expires_at: Instant) {
+        // Most pools are one client's, and would otherwise get room for four.
+        if self.idle.capacity() == 0 {
+            self.idle.reserve_exact(1);
         }
-        let expires_at = Instant::now() + self.idle_timeout;
-        self.idle.push_back((expires_at, upstream));
+        self.idle.push((expires_at, upstream));
     }
 
-    /// Takes an open connection that is reserved for `origin`, or else for its address. It
-    /// is the most recently used, which lets the surplus expire.
-    pub fn take(
-        &mut self,
-        origin: Option<Origin>,
-        mut retire: impl FnMut(Upstream),
-    ) -> Option<Upstream> {
-        self.expire(&mut retire);
+    /// Takes the most recently used connection, which lets the surplus expire.
+    pub fn take(&mut self, mut retire: impl FnMut(Upstream)) -> Option<Upstream> {
         loop {
-            let find = |origin| self.idle.iter().rposition(|it| it.1.reserved_for == origin);
-            let index = find(origin).or_else(|| find(origin.map(Origin::any_connection)))?;
-            let (_, upstream) = self.idle.remove(index)?;
-            if !upstream.sender.is_closed() {
+            let (expires_at, upstream) = self.idle.pop()?;
+            if Instant::now() < expires_at && !upstream.is_closed() {
                 return Some(upstream);
             }
             retire(upstream);
         }
     }
 
-    /// Closes the connections that have expired, and returns when the next one will.
-    pub fn expire(&mut self, mut retire: impl FnMut(Upstream)) -> Option<Instant> {
-        let now = Instant::now();
-        while self.idle.front()?.0 <= now {
-            retire(self.idle.pop_front()?.1);
-        }
-        self.idle.front().map(|(expires_at, _)| *expires_at)
+    /// Closes all but the `count` most recently used connections.
+    pub fn limit(&mut self, count: usize) {
+        self.idle.drain(..self.idle.len().saturating_sub(count));
+    }
+
+    pub fn expire(&mut self, now: Instant, retire: impl FnMut(Upstream)) {
+        let is_over = |(at, upstream): &mut (Instant, Upstream)| *at <= now || upstream.is_closed();
+        let over = self.idle.extract_if(.., is_over);
+        over.map(|(_, upstream)| upstream).for_each(retire);
     }
 }
 

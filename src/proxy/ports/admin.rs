@@ -61,7 +61,7 @@ impl AdminPort {
                 let (head, body) = self.readdress(request, path, sender)?;
                 let key: Vec<u8> = percent_decode_str(key).collect();
                 exchange
-                    .forward(node, head, body, Some(&key), Origin::APP)
+                    .forward(node, head, body, Some(&key), Some(Origin::APP))
                     .await
             }
             ["v1", "all", ref path @ ..] => {
@@ -208,7 +208,7 @@ async fn send_to(
     let offer = Offer {
         target: Target::Own,
         referrer: None,
-        usage: Usage::Request(Origin::APP),
+        usage: Usage::DELIVERY,
     };
     let route = match node.offer(member, offer).await {
         Ok(route) => route,

@@ -48,11 +48,7 @@ pub async fn handle(
     exchange: &mut Exchange<'_>,
 ) -> Result<Reply, Error> {
     let (mut head, body) = request.into_parts();
-    let origin = if is_last_message(head.version, &head.headers) {
-        origin.any_connection()
-    } else {
-        origin
-    };
+    let origin = (!is_last_message(head.version, &head.headers)).then_some(origin);
     prepare_request(&mut head, sender).map_err(Error::BadRequest)?;
     // Look for the key in the request as the app will see it.
     let sources = &node.config.keys;

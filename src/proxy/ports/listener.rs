@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::admin::AdminPort;
 use super::client::KeyWatch;
-use crate::capacity;
+use crate::capacity::{self, Capacity};
 use crate::downstream::{self, Exchange, Handler, Policy};
 use crate::error::{Cause, Error, owning};
 use crate::error_log::Summary;
@@ -163,7 +163,7 @@ impl Connection {
             None
         };
         if listener.is_for_clients()
-            && let Err(reason) = node.capacity.admit_client()
+            && let Err(reason) = node.with_room(Capacity::admit_client)
         {
             return refuse(Error::Unavailable(Cause::new(&node.cluster.me, reason)));
         }
@@ -200,6 +200,13 @@ impl Connection {
         };
         connection.count(0, 1);
         Some(Box::new(connection))
+    }
+
+    fn origin(&self, client: IpAddr) -> Origin {
+        Origin {
+            connection: self.id,
+            address: Some(client.to_canonical()),
+        }
     }
 
     fn count(&self, before: usize, after: usize) {
@@ -288,10 +295,7 @@ impl Handler for Connection {
             }
             let mut reply = match port {
                 Port::Client(keys) => {
-                    let origin = Origin {
-                        address: Some(client.to_canonical()),
-                        connection: Some(self.id),
-                    };
+                    let origin = self.origin(client);
                     super::client::handle(keys, node, request, sender, origin, exchange).await
                 }
                 Port::Admin(port) => {
@@ -317,6 +321,7 @@ impl Drop for Connection {
     fn drop(&mut self) {
         self.count(1, 0);
         let (ip, verdict) = (self.sender.ip, self.verdict);
+        self.listener.node.app.forget(self.origin(ip));
         self.listener
             .admission(|admission, now| admission.close(ip, verdict, now));
     }

@@ -102,7 +102,8 @@ pub fn prepare_request(head: &mut request::Parts, sender: Sender) -> Result<(), 
 
 /// Returns whether a connection ends with this request or response, before it has been prepared.
 pub fn is_last_message(version: Version, headers: &HeaderMap) -> bool {
-    version != Version::HTTP_11 || has_token(headers, &CONNECTION, "close")
+    has_token(headers, &CONNECTION, "close")
+        || version != Version::HTTP_11 && !has_token(headers, &CONNECTION, "keep-alive")
 }
 
 /// Returns the value of [`KEY`] for a key.
@@ -348,6 +349,16 @@ mod tests {
         assert!(prepare("CONNECT b:80", &[], false).is_err());
         let absolute = prepare("GET http://b?c", &[], false).unwrap();
         assert!(absolute.starts_with("/?c|host: b|"), "{absolute}");
+    }
+
+    #[test]
+    fn a_connection_of_http_1_0_stays_open_only_if_it_asks_to() {
+        let is_last = |version, value| {
+            let headers = HeaderMap::from_iter([(CONNECTION, HeaderValue::from_static(value))]);
+            is_last_message(version, &headers)
+        };
+        assert!(is_last(Version::HTTP_10, "te") && is_last(Version::HTTP_11, "Close"));
+        assert!(!is_last(Version::HTTP_10, "Keep-Alive") && !is_last(Version::HTTP_11, "te"));
     }
 
     #[test]

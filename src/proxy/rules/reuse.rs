@@ -1,9 +1,9 @@
-//! Decides who may use a connection to the app after an exchange.
+//! Decides whether a connection to the app may be used again.
 //!
 //! If an app reads fewer bytes than were sent, or writes more than it announced, the rest becomes
 //! part of the next exchange. That is how request smuggling gives one client another's response.
-//! hyper closes a connection with an incomplete exchange, or with surplus bytes that have arrived.
-//! These rules cover what it cannot see.
+//! hyper closes a connection with an incomplete exchange, or with surplus bytes that have arrived,
+//! but nothing reveals those that are late. So a connection serves only one [`Origin`].
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -13,35 +13,32 @@ use hyper::{HeaderMap, Method, StatusCode};
 
 use super::headers::wants_event_stream;
 
+/// How long an unused connection is kept if the app does not say how long it keeps one. Among common
+/// servers, gunicorn closes first, after 2 s.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How much sooner than the app we close, since its timer starts before we have its response.
+const IDLE_MARGIN: Duration = Duration::from_secs(1);
 /// How long reuse stops at least after the app has closed an idle connection. It may only have
 /// restarted.
 const PAUSE_AFTER_CLOSE: Duration = Duration::from_secs(10);
 /// The same after surplus bytes, which are a bug that will show again.
 const PAUSE_AFTER_SURPLUS: Duration = Duration::from_secs(600);
 
-/// Who sends a request, or whom a connection to the app is reserved for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// The client that a connection to the app belongs to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Origin {
-    /// The client's address, as any trusted proxy reports it.
+    /// The ID of its incoming connection, on whichever node that is.
+    pub connection: u64,
+    /// Its address, which tells apart the clients that share a trusted proxy's connection.
     pub address: Option<IpAddr>,
-    /// The ID of its incoming connection, which tells apart the clients that share an address.
-    /// `None` if that connection ends with this request.
-    pub connection: Option<u64>,
 }
 
 impl Origin {
     /// All requests on admin ports, which come from the app itself.
     pub const APP: Self = Self {
+        connection: 0,
         address: None,
-        connection: Some(0),
     };
-
-    /// Stands for any connection from the same address.
-    #[must_use]
-    pub fn any_connection(self) -> Self {
-        let connection = None;
-        Self { connection, ..self }
-    }
 }
 
 /// What kind of connection a request needs.
@@ -49,12 +46,14 @@ impl Origin {
 pub enum Usage {
     /// A new one, for a long time: the request is for a WebSocket or an event stream.
     Stream,
-    /// Any that this origin may use.
-    Request(Origin),
+    /// The origin's own, or a new one if this is the last request on the client's connection.
+    Request(Option<Origin>),
 }
 
 impl Usage {
-    pub fn of(method: &Method, headers: &HeaderMap, origin: Origin) -> Self {
+    pub const DELIVERY: Self = Self::Request(Some(Origin::APP));
+
+    pub fn of(method: &Method, headers: &HeaderMap, origin: Option<Origin>) -> Self {
         if headers.contains_key(UPGRADE) || wants_event_stream(method, headers) {
             Self::Stream
         } else {
@@ -63,48 +62,67 @@ impl Usage {
     }
 }
 
-/// Who may use a connection next.
+/// Permission to keep a connection for its origin's next request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Reuse {
-    /// The app may yet send a second response, which must not reach a stranger.
-    SameAddress,
-    /// The app may have ignored the request's body, and nothing would tell us. So whoever chose
-    /// those bytes can confuse only their own requests.
-    SameOrigin,
-    Nobody,
+pub struct Reuse {
+    pub origin: Origin,
+    pub idle_timeout: Duration,
+    has_sent_body: bool,
 }
 
 impl Reuse {
     /// Judges a prepared request.
-    pub fn after_request(usage: Usage, method: &Method, headers: &HeaderMap) -> Self {
+    pub fn after_request(usage: Usage, method: &Method, headers: &HeaderMap) -> Option<Self> {
+        let Usage::Request(Some(origin)) = usage else {
+            return None;
+        };
+        let has_sent_body = has_body(headers);
         let expects_body = [Method::POST, Method::PUT, Method::PATCH].contains(method);
-        match usage {
-            Usage::Stream => Self::Nobody,
-            // Many apps respond to HEAD with a body, and ignore the body of a GET.
-            _ if method == Method::HEAD || authenticates_connection(headers) => Self::Nobody,
-            _ if !has_body(headers) => Self::SameAddress,
-            Usage::Request(origin) if expects_body && origin.connection.is_some() => {
-                Self::SameOrigin
-            }
-            Usage::Request(_) => Self::Nobody,
-        }
+        // Many apps respond to HEAD with a body, and ignore the body of a GET.
+        let is_unclean = method == Method::HEAD || has_sent_body && !expects_body;
+        (!is_unclean && !authenticates_connection(headers)).then_some(Self {
+            origin,
+            idle_timeout: IDLE_TIMEOUT,
+            has_sent_body,
+        })
     }
 
     /// Revises the verdict for the head of the response. `is_early` is true if that arrived before
     /// the whole request had been sent.
-    #[must_use]
-    pub fn after_response(self, status: StatusCode, headers: &HeaderMap, is_early: bool) -> Self {
+    pub fn after_response(
+        self,
+        status: StatusCode,
+        headers: &HeaderMap,
+        is_early: bool,
+    ) -> Option<Self> {
         // An app that rejects a request rarely reads its body first.
-        let is_rejection = self == Self::SameOrigin && !status.is_success();
+        let is_rejection = self.has_sent_body && !status.is_success();
         let forbids_body = [StatusCode::NO_CONTENT, StatusCode::NOT_MODIFIED].contains(&status);
         // After an exception, some servers respond and then hang up without saying so.
         let has_failed = status.is_server_error();
-        if is_early || is_rejection || has_failed || forbids_body && has_body(headers) {
-            Self::Nobody
-        } else {
-            self
-        }
+        let is_unclean =
+            is_early || is_rejection || has_failed || forbids_body && has_body(headers);
+        let idle_timeout = idle_timeout(headers);
+        (!is_unclean && !idle_timeout.is_zero()).then_some(Self {
+            idle_timeout,
+            ..self
+        })
     }
+}
+
+/// Returns how long to keep a connection after this response, so that we close it before the app.
+fn idle_timeout(headers: &HeaderMap) -> Duration {
+    let value = headers.get("keep-alive").and_then(|it| it.to_str().ok());
+    let mut parameters = value.unwrap_or_default().split(',');
+    let announced = parameters.find_map(|parameter| {
+        let (name, seconds) = parameter.split_once('=')?;
+        let seconds = seconds.trim().parse::<u16>().ok();
+        seconds.filter(|_| name.trim().eq_ignore_ascii_case("timeout"))
+    });
+    announced.map_or(IDLE_TIMEOUT, |seconds| {
+        let announced = Duration::from_secs(seconds.into());
+        announced.saturating_sub(IDLE_MARGIN).max(announced / 2)
+    })
 }
 
 /// What became of a connection that was kept, but not used again.
@@ -142,7 +160,7 @@ impl Suspension {
             }
             Fate::Closed => (
                 PAUSE_AFTER_CLOSE,
-                "it closed one within 1 s of a response, without `Connection: close`",
+                "it closed one within 1 s of a response, or sooner than its `Keep-Alive` announced",
             ),
             Fate::GotSurplus => (
                 PAUSE_AFTER_SURPLUS,
@@ -180,25 +198,48 @@ mod tests {
         lines.map(header).collect()
     }
 
-    fn after(method: &str, lines: &[&str]) -> Reuse {
+    fn after(method: &str, lines: &[&str]) -> Option<Reuse> {
         let (method, headers) = (method.parse().unwrap(), headers(lines));
-        let usage = Usage::of(&method, &headers, Origin::APP);
+        let usage = Usage::of(&method, &headers, Some(Origin::APP));
         Reuse::after_request(usage, &method, &headers)
     }
 
     #[test]
-    fn only_a_request_without_a_body_leaves_its_connection_to_others_at_its_address() {
-        assert_eq!(after("GET", &[]), Reuse::SameAddress);
-        assert_eq!(after("POST", &["content-length: 0"]), Reuse::SameAddress);
-        assert_eq!(after("POST", &["content-length: 1"]), Reuse::SameOrigin);
-        assert_eq!(
-            after("PUT", &["transfer-encoding: chunked"]),
-            Reuse::SameOrigin
-        );
-        assert_eq!(after("GET", &["authorization: ntlm a"]), Reuse::Nobody);
-        assert_eq!(after("GET", &["content-length: 1"]), Reuse::Nobody);
-        assert_eq!(after("HEAD", &[]), Reuse::Nobody);
-        assert_eq!(after("GET", &["upgrade: websocket"]), Reuse::Nobody);
+    fn only_a_request_that_the_app_reads_whole_leaves_its_connection_to_the_next() {
+        for (method, lines, is_reused) in [
+            ("GET", [].as_slice(), true),
+            ("POST", &["content-length: 1"], true),
+            ("PUT", &["transfer-encoding: chunked"], true),
+            ("GET", &["authorization: ntlm a"], false),
+            ("GET", &["content-length: 1"], false),
+            ("HEAD", &[], false),
+            ("GET", &["upgrade: websocket"], false),
+        ] {
+            assert_eq!(
+                after(method, lines).is_some(),
+                is_reused,
+                "{method} {lines:?}"
+            );
+        }
+        let last = Reuse::after_request(Usage::Request(None), &Method::GET, &headers(&[]));
+        assert_eq!(last, None);
+    }
+
+    #[test]
+    fn a_connection_is_kept_for_a_little_less_than_the_app_announces() {
+        for (line, expected_ms) in [
+            ("server: any", Some(1000)),
+            ("keep-alive: timeout=5", Some(4000)),
+            ("keep-alive: max=100, Timeout = 75", Some(74_000)),
+            ("keep-alive: timeout=1", Some(500)),
+            ("keep-alive: timeout=0", None),
+            ("keep-alive: timeout=soon", Some(1000)),
+        ] {
+            let reuse = after("GET", &[]).unwrap();
+            let reuse = reuse.after_response(StatusCode::OK, &headers(&[line]), false);
+            let kept_ms = reuse.map(|it| it.idle_timeout.as_millis());
+            assert_eq!(kept_ms, expected_ms, "{line}");
+        }
     }
 
     #[test]
@@ -220,22 +261,20 @@ mod tests {
 
     #[test]
     fn a_suspicious_response_ends_the_connection() {
-        let after = |reuse: Reuse, status, lines, is_early| {
+        let (get, post) = (after("GET", &[]), after("POST", &["content-length: 1"]));
+        for (reuse, status, lines, is_early, is_reused) in [
+            (get, 404, [].as_slice(), false, true),
+            (post, 204, &[], false, true),
+            (post, 200, &[], true, false),
+            (post, 401, &[], false, false),
+            (get, 500, &[], false, false),
+            (get, 304, &["content-length: 2"], false, false),
+        ] {
             let status = StatusCode::from_u16(status).unwrap();
-            reuse.after_response(status, &headers(lines), is_early)
-        };
-        assert_eq!(
-            after(Reuse::SameAddress, 404, &[], false),
-            Reuse::SameAddress
-        );
-        assert_eq!(after(Reuse::SameOrigin, 204, &[], false), Reuse::SameOrigin);
-        assert_eq!(after(Reuse::SameOrigin, 200, &[], true), Reuse::Nobody);
-        assert_eq!(after(Reuse::SameOrigin, 401, &[], false), Reuse::Nobody);
-        assert_eq!(after(Reuse::SameAddress, 500, &[], false), Reuse::Nobody);
-        let with_body = ["content-length: 2"];
-        assert_eq!(
-            after(Reuse::SameAddress, 304, &with_body, false),
-            Reuse::Nobody
-        );
+            let reuse = reuse
+                .unwrap()
+                .after_response(status, &headers(lines), is_early);
+            assert_eq!(reuse.is_some(), is_reused, "{status}");
+        }
     }
 }

@@ -24,12 +24,13 @@ use crate::wire::{EVENTS, OK, UPGRADE, Wire};
 /// The other cases run while the first waits 5 s for its keys to be released.
 #[test]
 fn connections_are_reused_only_when_that_is_safe_and_never_run_out() {
-    let cases: [(usize, Case); 7] = [
+    let cases: [(usize, Case); 8] = [
         (2, the_app_can_listen_on_a_unix_socket),
         (2, many_requests_need_few_connections),
         (2, an_unclean_exchange_is_the_last_on_its_connection),
-        (2, a_connection_that_carried_a_body_serves_no_other_client),
-        (2, a_connection_serves_only_one_address),
+        (2, a_connection_serves_only_one_client),
+        (2, a_connection_is_kept_as_long_as_the_app_announces),
+        (2, stalled_uploads_leave_room_for_probes_and_deliveries),
         (
             2,
             either_side_may_close_an_idle_connection_and_no_request_is_repeated,
@@ -44,13 +45,17 @@ fn reuse_stops_when_the_app_shows_that_it_is_unsafe() {
     const SURPLUS: &str = "after the end of a response";
     let proxies = Proxies::reserve(4, &[]).started();
     let is_suspended = |node: usize| {
-        assert_eq!(proxies.connect(node).get("/", "").status(), 200);
+        let mut client = proxies.connect(node);
+        assert_eq!([(); 2].map(|()| client.get("/", "").status()), [200; 2]);
         proxies.apps[node].last_request().header("connection") == "close"
     };
-    let respond = |node: usize, response: &str| {
+    let mut clients = Vec::new();
+    let mut respond = |node: usize, response: &str| {
         let (mut client, mut app) = proxies.manual((node, "", node), "GET", "");
         app.send(response);
         assert_eq!(client.response().body, "ok");
+        // The connection to the app would end with the client's.
+        clients.push(client);
         app
     };
     drop(respond(0, OK));
@@ -192,13 +197,13 @@ fn many_requests_need_few_connections(mut proxies: Proxies) {
         );
     };
     for entry in [0, 1] {
+        let (mut client, target) = (proxies.connect(entry), format!("/?room={key}"));
         check(format!("GET at {entry}"), &mut || {
-            proxies.request(entry, &key).response().body
+            client.get(&target, "").body
         });
         check(format!("/v1/keys at {entry}"), &mut || {
             deliver(&proxies, entry, &key)
         });
-        let (mut client, target) = (proxies.connect(entry), format!("/?room={key}"));
         check(format!("POST at {entry}"), &mut || {
             client.post(&target, "").body
         });
@@ -274,7 +279,7 @@ fn shut_down(wire: &Wire, how: Shutdown) {
     wire.0.get_ref().shutdown(how).expect("it is connected");
 }
 
-fn a_connection_that_carried_a_body_serves_no_other_client(mut proxies: Proxies) {
+fn a_connection_serves_only_one_client(mut proxies: Proxies) {
     proxies.cluster = proxies.cluster.with(&["--trusted-proxies=127.0.0.0/8"]);
     let proxies = proxies.started();
     let key = proxies.key_of(1);
@@ -291,44 +296,66 @@ fn a_connection_that_carried_a_body_serves_no_other_client(mut proxies: Proxies)
             assert_eq!(deliver(&proxies, number % 2, &key), "n2");
         }
     }
-    let mut senders = BTreeMap::new();
-    for request in proxies.requests() {
-        let client = request.header("client");
-        let sender = senders.get(&request.connection);
-        assert!(
-            sender.is_none_or(|it| *it == client),
-            "after {sender:?}: {request:?}"
-        );
-        if !request.body.is_empty() {
-            senders.insert(request.connection, client);
-        }
-    }
-}
-
-fn a_connection_serves_only_one_address(mut proxies: Proxies) {
-    proxies.cluster = proxies.cluster.with(&["--trusted-proxies=127.0.0.0/8"]);
-    let proxies = proxies.started();
-    let key = proxies.key_of(1);
-    for entry in [0, 1].repeat(10) {
-        for ip in ["203.0.113.1", "203.0.113.2", "2001:db8::1", "2001:db8::2"] {
-            let headers = format!("Client: {ip}\r\nX-Forwarded-For: {ip}\r\n");
-            let response = proxies
-                .connect(entry)
-                .get(&format!("/?room={key}"), &headers);
-            assert_eq!(response.body, "n2");
-        }
-        assert_eq!(deliver(&proxies, entry, &key), "n2");
-    }
-    let mut clients = BTreeMap::new();
-    for request in proxies.requests() {
+    let (requests, mut clients) = (proxies.requests(), BTreeMap::new());
+    for request in &requests {
         let client = request.header("client");
         let first = clients.entry(request.connection).or_insert(client.clone());
         assert_eq!(*first, client);
     }
     assert!(
-        clients.len() <= 25,
-        "each address reuses its own: {clients:?}"
+        clients.len() < requests.len() * 2 / 3,
+        "each reuses its own"
     );
+}
+
+fn a_connection_is_kept_as_long_as_the_app_announces(proxies: Proxies) {
+    let proxies = proxies.started();
+    let key = proxies.key_of(1);
+    let announcing =
+        |seconds: u32| OK.replace("OK", &format!("OK\r\nKeep-Alive: timeout={seconds}"));
+    let (mut client, mut app) = proxies.manual((0, &key, 1), "GET", "");
+    let start = Instant::now();
+    app.send(announcing(3));
+    assert_eq!(client.response().body, "ok");
+    app.expect_end();
+    let idle = start.elapsed();
+    assert!((2 * SECOND..scaled(3 * SECOND)).contains(&idle), "{idle:?}");
+
+    let (mut client, mut app) = proxies.manual((1, &key, 1), "GET", "");
+    app.send(announcing(600));
+    assert_eq!(client.response().body, "ok");
+    drop(client);
+    app.expect_end();
+}
+
+fn stalled_uploads_leave_room_for_probes_and_deliveries(mut proxies: Proxies) {
+    const FILES: usize = 320;
+    let limited = format!(r#"ulimit -n {FILES}; exec "$0" "$@""#);
+    proxies.cluster.nodes[1].runner = ["sh", "-c", &limited].map(str::to_owned).into();
+    let proxies = proxies.started();
+    let key = proxies.key_of(1);
+    let head = format!("POST /?room={key} HTTP/1.1\r\nHost: app\r\nContent-Length: 9\r\n\r\nx");
+    for entry in [0, 1] {
+        let stalled = (0..FILES * 2 / 3).map(|_| {
+            let mut client = proxies.connect(entry);
+            // A full node may already have closed it.
+            let _ = client.0.get_mut().write_all(head.as_bytes());
+            client
+        });
+        let stalled: Vec<_> = stalled.collect();
+        wait_for_status(proxies.node(1), "full      n2");
+        assert!(proxies.node(1).is_ready());
+        assert_eq!(deliver(&proxies, 1, &key), "n2");
+        assert_eq!(proxies.node(1).metric("ringpost_accept_errors_total"), 0);
+        drop(stalled);
+        wait_until(scaled(TIMEOUT), "there is room again", || {
+            RawWs::connect(
+                &proxies.node(1).listen.to_string(),
+                &format!("/?room={key}"),
+            )
+            .is_ok()
+        });
+    }
 }
 
 fn either_side_may_close_an_idle_connection_and_no_request_is_repeated(proxies: Proxies) {
