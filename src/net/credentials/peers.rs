@@ -6,9 +6,12 @@
 //! every node holds the CA key, such a certificate proves cluster membership, but not a particular
 //! node ID.
 //!
-//! Certificates identify nodes rather than addresses, because a node's address can change. TLS
-//! session resumption is disabled: a resumed session skips certificate verification, and its CA may
-//! have been removed in the meantime.
+//! Certificates identify nodes rather than addresses, because a node's address can change.
+//!
+//! A resumed TLS session skips certificate verification, so it must not outlast what verification
+//! would say. With a secret, that changes only when the file does, because the certificates never
+//! expire. Both the tickets and the key that opens them belong to one [`Credentials`], so any reload
+//! at either end forgets them. Certificates from files do expire, so their sessions never resume.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,6 +28,7 @@ use ringpost_base::tls::{certificates, crypto_provider, private_key};
 use ringpost_base::util::key_file::{self, SecretError};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor};
+use rustls::crypto::ring::Ticketer;
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls13_signature};
 use rustls::pki_types::{
     CertificateDer, DnsName, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName, TrustAnchor, UnixTime,
@@ -41,6 +45,7 @@ use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::FromDer as _;
 
 use super::files::{Files, Loaded, LoadedFile, Reloadable};
+use super::tickets::Tickets;
 
 const ALPN: &[u8] = b"h2";
 /// Minimum secret length, in characters. Secrets must be random, because anyone who can connect to
@@ -202,6 +207,16 @@ impl Credentials {
         })
     }
 
+    /// Allows sessions to resume for as long as both nodes keep their credentials.
+    fn with_resumption(mut self) -> Result<Self, rustls::Error> {
+        let server = Arc::make_mut(&mut self.server);
+        server.ticketer = Ticketer::new()?;
+        // Each replaces the one that was used, so a node has as many as it has dialed at once.
+        server.send_tls13_tickets = 1;
+        Arc::make_mut(&mut self.client).resumption = Resumption::store(Arc::<Tickets>::default());
+        Ok(self)
+    }
+
     fn from_files(
         [ca, certificate, key]: &[LoadedFile; 3],
         node: &NodeId,
@@ -240,7 +255,7 @@ impl Credentials {
         }
         let own = own.ok_or(SecretError::Empty)?;
         let (certificate, key) = issue(&own, node)?;
-        Ok(Self::new(roots, vec![certificate], key)?)
+        Ok(Self::new(roots, vec![certificate], key)?.with_resumption()?)
     }
 
     /// Identifies the peer from the certificate chain that it presented in a handshake with these

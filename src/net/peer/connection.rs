@@ -17,7 +17,6 @@ use ringpost_base::id::NodeId;
 use ringpost_base::tls::poll_write_parts;
 use ringpost_base::util::lock::locked;
 use ringpost_base::util::networks::permits;
-use rustls::pki_types::ServerName;
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
 use tokio::net::TcpStream;
@@ -30,7 +29,7 @@ use tower_service::Service;
 
 use super::keepalive::{Activity, enable_tcp_keepalive};
 use super::{PeerGate, Purpose};
-use crate::credentials::AuthenticatedPeer;
+use crate::credentials::{AuthenticatedPeer, server_name};
 use crate::runtime::local_ports;
 
 /// Timeout for opening a connection, including the TLS handshake. Without it, an attempt could
@@ -354,11 +353,8 @@ impl Connector {
             None => (Socket::Left(stream), None),
             Some(tls) => {
                 let credentials = tls.load_full();
-                // rustls requires a server name, but this one is neither sent nor verified. Peer
-                // certificates identify node IDs, not addresses.
-                let name = ServerName::IpAddress(remote.ip().into());
                 let connector = TlsConnector::from(Arc::clone(&credentials.client));
-                let connected = connector.connect(name, stream).await;
+                let connected = connector.connect(server_name(remote), stream).await;
                 let stream = connected.map_err(|error| self.gate.tls_failed(remote, &error))?;
                 let admitted = credentials.admit(stream.get_ref().1.peer_certificates());
                 let admitted = admitted

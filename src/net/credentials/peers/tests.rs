@@ -3,9 +3,10 @@
 use std::io;
 
 use rcgen::{DistinguishedName, DnValue, date_time_ymd};
-use rustls::{ClientConnection, ServerConnection};
+use rustls::{ClientConnection, HandshakeKind, ServerConnection};
 
 use super::*;
+use crate::credentials::server_name;
 
 const OLD_SECRET: &str = "old-0123456789abcdef0123456789abcdef";
 const NEW_SECRET: &str = "new-0123456789abcdef0123456789abcdef";
@@ -21,8 +22,23 @@ fn credentials_from_secrets(id: &str, secrets: &[&str]) -> Credentials {
 
 /// Performs a handshake. Returns the peer names as seen by the server and by the client.
 fn handshake(client: &Credentials, server: &Credentials) -> Result<[NodeNames; 2], rustls::Error> {
-    let name = ServerName::try_from("ringpost").unwrap();
-    let mut client = ClientConnection::new(Arc::clone(&client.client), name)?;
+    accept(dial(client, 1), server).map(|(names, _)| names)
+}
+
+fn dial(client: &Credentials, port: u16) -> ClientConnection {
+    let name = server_name((std::net::Ipv6Addr::from_bits(u128::MAX), port).into());
+    ClientConnection::new(Arc::clone(&client.client), name).unwrap()
+}
+
+fn resumes(client: &Credentials, server: &Credentials) -> bool {
+    accept(dial(client, 1), server).unwrap().1
+}
+
+/// Completes a handshake. Also returns whether it has resumed a session.
+fn accept(
+    mut client: ClientConnection,
+    server: &Credentials,
+) -> Result<([NodeNames; 2], bool), rustls::Error> {
     let mut server = ServerConnection::new(Arc::clone(&server.server))?;
     while client.is_handshaking() || server.is_handshaking() || client.wants_write() {
         let mut bytes = Vec::new();
@@ -38,10 +54,11 @@ fn handshake(client: &Credentials, server: &Credentials) -> Result<[NodeNames; 2
     let first = |chain: Option<&[CertificateDer<'_>]>| {
         NodeNames::from_certificate(&chain.unwrap()[0]).unwrap()
     };
-    Ok([
-        first(server.peer_certificates()),
-        first(client.peer_certificates()),
-    ])
+    let names = [server.peer_certificates(), client.peer_certificates()].map(first);
+    Ok((
+        names,
+        server.handshake_kind() == Some(HandshakeKind::Resumed),
+    ))
 }
 
 /// A CA and its PEM certificate.
@@ -130,6 +147,41 @@ fn a_secret_can_be_rotated_in_three_steps() {
         }
     }
     assert!(handshake(&at("n1", 0), &at("n2", 3)).is_err());
+}
+
+#[test]
+fn a_second_wave_of_connections_resumes_sessions_and_still_knows_the_names() {
+    let [n1, n2, n3] = ["n1", "n2", "n3"].map(|id| credentials_from_secrets(id, &[OLD_SECRET]));
+    for is_second in [false, true] {
+        for (port, server, name) in [(2, &n2, "n2"), (3, &n3, "n3")] {
+            let wave: Vec<_> = (0..20).map(|_| dial(&n1, port)).collect();
+            for connection in wave {
+                let ([client, server], is_resumed) = accept(connection, server).unwrap();
+                assert!(client.contains("n1") && server.contains(name));
+                assert_eq!(is_resumed, is_second);
+            }
+        }
+    }
+}
+
+#[test]
+fn no_session_outlasts_a_reload_at_either_end() {
+    let both = |id| credentials_from_secrets(id, &[OLD_SECRET, NEW_SECRET]);
+    let only_new = |id| credentials_from_secrets(id, &[NEW_SECRET]);
+    let (n1, n2) = (both("n1"), both("n2"));
+    assert!(!resumes(&n1, &n2) && resumes(&n1, &n2));
+    // n1 has a ticket, and a certificate from the secret that n2 removes.
+    assert!(handshake(&n1, &only_new("n2")).is_err());
+    assert!(!resumes(&n1, &n2) && resumes(&n1, &n2));
+    assert!(handshake(&only_new("n1"), &n2).is_err());
+    assert!(!resumes(&both("n1"), &n2) && !resumes(&n1, &both("n2")));
+}
+
+#[test]
+fn a_certificate_that_can_expire_is_verified_for_every_connection() {
+    let ca = Ca::new("ours");
+    let (n1, n2) = (ca.credentials("n1"), ca.credentials("n2"));
+    assert!(!resumes(&n1, &n2) && !resumes(&n1, &n2));
 }
 
 #[test]
