@@ -33,10 +33,11 @@ const LAYERS: &[(&str, &[&str])] = &[
             "health lease membership",
             "cluster command handoff_route",
             "admission app lines peers",
-            "upstream",
+            "events upstream",
             "error_log",
             "allowance tunnel capacity config error holder metrics traffic upload wire",
-            "socket rules",
+            "socket",
+            "rules",
         ],
     ),
     (

@@ -1,7 +1,8 @@
 //! Serves an incoming HTTP/1.1 connection, on any of the three ports.
 //!
 //! hyper parses each request, and each is routed independently. Raw bytes pass only once the app has
-//! answered a WebSocket handshake with 101, when the connection becomes a [`Tunnel`].
+//! answered a WebSocket handshake with 101, when the connection becomes a [`Tunnel`]. An
+//! [event stream](crate::events) also leaves hyper, after its head.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -16,31 +17,31 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, OptionFuture};
 use http_body_util::BodyExt as _;
-use hyper::Request;
 use hyper::body::{Body as _, Incoming};
 use hyper::header::CONNECTION;
 use hyper::http::request::Parts;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
+use hyper::{Request, Version};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use ringpost_base::id::NodeId;
 use ringpost_base::util::lock::{POISONED, locked};
-use tokio::io::AsyncWriteExt as _;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use crate::error::{Body, Cause, Error};
 use crate::error_log::Summary;
-use crate::forward::{Forwarder, Reply};
+use crate::events::Sink;
+use crate::forward::{Forwarder, Reply, Takeover};
+use crate::lease::Lease;
 use crate::rules::headers::{
     CLOSE, EventSource, KEY, encode_key, wants_event_stream, wants_websocket,
 };
 use crate::rules::holds::handoff::KEY_BYTES_MAX;
-use crate::rules::lifecycle::GRACE;
 use crate::rules::reuse::{Origin, Usage};
 use crate::rules::target::Key;
-use crate::socket::{BUFFER_BYTES, Lent, Socket};
+use crate::socket::{BUFFER_BYTES, Lent, Socket, linger};
 use crate::tunnel::{Tunnel, Upgraded};
 use crate::upload::Upload;
 
@@ -193,14 +194,23 @@ impl Policy {
     }
 }
 
-/// Serves requests until the connection closes, or hands it to a new task as a tunnel.
+/// A stream whose response hyper has, but may not have written yet.
+struct Pending {
+    takeover: Takeover,
+    lease: Lease,
+    summary: Summary,
+    version: Version,
+}
+
+/// Serves requests until the connection closes, or hands it to a new task as a stream.
 pub async fn serve(
     node: &Arc<Forwarder>,
     socket: Socket,
     handler: Box<dyn Handler>,
     policy: Policy,
 ) {
-    let (socket, upgrade) = (Mutex::new(socket), Mutex::new(None));
+    let (socket, is_flushed) = (Mutex::new(socket), AtomicBool::new(false));
+    let pending = Mutex::<Option<Box<Pending>>>::new(None);
     let reset = CancellationToken::new();
     let (has_request, is_handshake) = (AtomicBool::new(false), AtomicBool::new(false));
     let summarize = |line| Summary {
@@ -220,7 +230,7 @@ pub async fn serve(
             summary: summarize(Some((request.method().clone(), request.uri().clone()))),
             reset: &reset,
         };
-        let (handler, upgrade) = (&handler, &upgrade);
+        let (handler, pending, is_flushed) = (&handler, &pending, &is_flushed);
         Box::pin(async move {
             let result = handler.handle(request, &mut exchange).await;
             let mut reply = result.unwrap_or_else(|error| {
@@ -233,15 +243,22 @@ pub async fn serve(
                 }
                 response.into()
             });
-            if reply.upgrade.is_some() {
+            if let Some((takeover, lease)) = reply.takeover.map(|it| *it) {
                 // Otherwise, hyper can replace `Connection: Upgrade` for an HTTP/1.0 client.
                 *reply.response.version_mut() = version;
+                let summary = exchange.summary.detached();
+                *locked(pending) = Some(Box::new(Pending {
+                    takeover,
+                    lease,
+                    summary,
+                    version,
+                }));
+                is_flushed.store(false, Relaxed);
             }
-            *locked(upgrade) = reply.upgrade;
             Ok::<_, Infallible>(reply.response)
         })
     });
-    let io = TokioIo::new(Lent(&socket));
+    let io = TokioIo::new(Lent(&socket, &is_flushed));
     let mut connection = policy.builder().serve_connection(io, service);
 
     let mut stopping = pin!(node.cluster.traffic.closed_at.wait().fuse());
@@ -249,10 +266,14 @@ pub async fn serve(
     let is_intact = loop {
         tokio::select! {
             result = poll_fn(|cx| {
-                ready!(connection.poll_without_shutdown(cx))?;
+                let polled = connection.poll_without_shutdown(cx)?;
+                if locked(&pending).is_some() {
+                    let is_written = polled.is_ready() || is_flushed.load(Relaxed);
+                    return if is_written { Poll::Ready(Ok(())) } else { Poll::Pending };
+                }
+                ready!(polled);
                 // hyper may still hold the end of a response, which only its shutdown flushes.
-                let is_upgraded = locked(&upgrade).is_some();
-                if is_upgraded { Poll::Ready(Ok(())) } else { connection.poll_unpin(cx) }
+                connection.poll_unpin(cx)
             }) => {
                 let Err(error) = result else { break true };
                 // hyper has already responded to a request that it could not parse.
@@ -274,7 +295,7 @@ pub async fn serve(
                 // It would then keep a long poll open forever for a client that has gone.
                 let has_hung_up = locked(&socket).has_hung_up();
                 // A client that reads nothing can keep its 101 from being written.
-                let is_stuck = locked(&upgrade).as_ref().is_some_and(|it| it.1.delays_release());
+                let is_stuck = locked(&pending).as_ref().is_some_and(|it| it.lease.delays_release());
                 if has_hung_up || is_stuck || handler.delays_release() {
                     break false;
                 }
@@ -288,35 +309,41 @@ pub async fn serve(
 
     let already_read = connection.into_parts().read_buf;
     let socket = socket.into_inner().expect(POISONED);
-    let upgrade = locked(&upgrade).take();
-    match upgrade {
+    let pending = locked(&pending).take();
+    match pending {
         // A clean close could make a truncated response look complete.
         _ if !is_intact => socket.reset_on_drop(),
         None => linger(socket).await,
-        Some((server, mut lease)) => {
-            let mut tunnel = Tunnel::new(
-                Upgraded {
-                    socket,
-                    already_read,
-                },
-                server,
-            );
-            // This task is large, so let it end. The handler keeps the connection counted.
-            let forwarder = Arc::clone(node);
-            node.tasks.spawn(async move {
-                forwarder.relay(&mut tunnel, &mut lease).await;
-                drop(handler);
-            });
-        }
+        Some(pending) => pending.spawn(
+            node,
+            Upgraded {
+                socket,
+                already_read,
+            },
+            handler,
+        ),
     }
 }
 
-/// Closes a connection in stages (RFC 9112, section 9.6). If the client is still uploading, closing
-/// at once would reset it, and it could lose the response.
-async fn linger(mut socket: Socket) {
-    let closing = async {
-        socket.shutdown().await?;
-        tokio::io::copy(&mut socket, &mut tokio::io::sink()).await
-    };
-    let _ = timeout(GRACE, closing).await;
+impl Pending {
+    /// The connection's task is large, so a stream gets a new one. The handler keeps it counted.
+    fn spawn(self, node: &Arc<Forwarder>, client: Upgraded, handler: Box<dyn Handler>) {
+        let (forwarder, mut lease, summary) = (Arc::clone(node), self.lease, self.summary);
+        match self.takeover {
+            Takeover::WebSocket(server) => {
+                let mut tunnel = Tunnel::new(client, server);
+                node.tasks.spawn(async move {
+                    forwarder.relay(&mut tunnel, &mut lease).await;
+                    drop(handler);
+                });
+            }
+            Takeover::Events(source) => {
+                let sink = Sink::new(client.socket, self.version == Version::HTTP_11);
+                node.tasks.spawn(async move {
+                    forwarder.relay_events(sink, source, lease, summary).await;
+                    drop(handler);
+                });
+            }
+        }
+    }
 }

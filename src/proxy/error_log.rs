@@ -28,6 +28,22 @@ pub struct Summary {
     pub client: Option<IpAddr>,
 }
 
+impl Summary {
+    /// Returns a copy that does not keep the buffer of the request's connection alive.
+    pub fn detached(&self) -> Self {
+        let path = |uri: &Uri| uri.path().parse().unwrap_or_default();
+        let copy = |key: &HeaderValue| HeaderValue::from_bytes(key.as_bytes()).ok();
+        Self {
+            line: self
+                .line
+                .as_ref()
+                .map(|(method, uri)| (method.clone(), path(uri))),
+            key: self.key.as_ref().and_then(copy),
+            client: self.client,
+        }
+    }
+}
+
 /// A kind of error, and the node that it concerns.
 type Class = (Discriminant<Error>, Option<NodeId>);
 

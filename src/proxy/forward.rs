@@ -10,7 +10,7 @@ use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use http_body_util::{BodyExt as _, BodyStream, StreamBody};
 use hyper::body::{Body as _, Incoming};
 use hyper::header::{CONNECTION, UPGRADE};
@@ -31,12 +31,14 @@ use crate::cluster::Cluster;
 use crate::config::ProxyConfig;
 use crate::error::{Body, Cause, Error, full, owning, with_sources};
 use crate::error_log::{ErrorLog, Summary};
+use crate::events::{Broken, Sink, Source};
 use crate::handoff_route::HandoffRoute;
 use crate::health::AppHealth;
 use crate::holder::Hold;
 use crate::lease::{Destination, Lease};
 use crate::membership::Membership;
 use crate::peers::{Call, Offer, Peers};
+use crate::rules::chunks::Decoder;
 use crate::rules::headers::{
     CLOSE, EventSource, has_event_stream, is_last_message, prepare_response,
 };
@@ -47,9 +49,9 @@ use crate::rules::reuse::{Reuse, Usage, has_body};
 use crate::rules::search::Search;
 use crate::rules::target::{Key, Refusal, Target};
 use crate::rules::view::{Member, View};
-use crate::socket::is_exhaustion;
+use crate::socket::{is_exhaustion, linger};
 use crate::tunnel::{Tunnel, Upgraded};
-use crate::upstream::Upstream;
+use crate::upstream::{Upstream, poll_now};
 
 /// How long hyper gets to finish an exchange whose body has been dropped. It needs only to be polled.
 const SETTLE_TIMEOUT: Duration = Duration::from_millis(100);
@@ -92,14 +94,20 @@ enum Afterward {
 /// A response, and what becomes of the connection that it is sent on.
 pub struct Reply {
     pub response: Response<Body>,
-    /// For a 101, the other half of the tunnel.
-    pub upgrade: Option<(Upgraded, Lease)>,
+    /// Set if the connection leaves hyper once the response's head has been written.
+    pub takeover: Option<Box<(Takeover, Lease)>>,
+}
+
+/// The other half of a stream.
+pub enum Takeover {
+    WebSocket(Upgraded),
+    Events(Source),
 }
 
 impl From<Response<Body>> for Reply {
     fn from(response: Response<Body>) -> Self {
-        let upgrade = None;
-        Self { response, upgrade }
+        let takeover = None;
+        Self { response, takeover }
     }
 }
 
@@ -379,8 +387,13 @@ impl Forwarder {
                 request.headers_mut().entry(CONNECTION).or_insert(CLOSE);
             }
         }
-        let may_end_anywhere = event_source.is_some();
-        let mut response = tokio::select! {
+        let may_stream = route.usage == Usage::Stream && unsent.is_none();
+        if may_stream {
+            route.upstream.prepare_takeover();
+        }
+        // A client repeats only a GET, and would take any other cut stream for a whole one.
+        let may_end_anywhere = may_stream && event_source.is_some();
+        let response = tokio::select! {
             biased;
             () = lease.overdue(event_source.is_some()) => {
                 let cause = self.cause(lease, lease.why_revoked());
@@ -391,7 +404,7 @@ impl Forwarder {
                     None => Err(error),
                 };
             }
-            response = self.transmit(&mut route.upstream, lease, request) => response?,
+            response = self.transmit(&mut route.upstream, lease, request, may_stream) => response?,
         };
         if lease.peer().is_none() {
             self.health.record_answer();
@@ -409,32 +422,39 @@ impl Forwarder {
                 .and_then(|it| it.after_response(response.status(), response.headers(), is_early))
                 .map_or(Afterward::Close, Afterward::KeepForApp),
         };
-        let mut upgraded = None;
-        if response.status() == StatusCode::SWITCHING_PROTOCOLS {
-            let result = Upstream::upgrade(&mut response).await;
-            upgraded = Some(result.map_err(|error| self.broken(lease, &error))?);
-        }
         let (mut head, body) = response.into_parts();
-        prepare_response(&mut head, is_handshake)
-            .map_err(|reason| Error::Failed(reason, self.cause(lease, reason)))?;
-        Ok(match upgraded {
-            None => {
-                if is_early {
-                    // The rest of the request may never be read, and hyper would close silently.
-                    head.headers.insert(CONNECTION, CLOSE);
-                }
-                // A client repeats only a GET, and would take any other cut stream for a whole one.
-                let is_event_stream = may_end_anywhere && has_event_stream(&head);
-                let body = self.stream(route, afterward, body, is_event_stream, summary, reset);
-                Response::from_parts(head, body).into()
+        let is_event_stream =
+            may_end_anywhere && head.status == StatusCode::OK && has_event_stream(&head);
+        let events = is_event_stream
+            .then(|| Decoder::of(&head.headers))
+            .flatten();
+        let failed = |reason| Error::Failed(reason, self.cause(lease, reason));
+        prepare_response(&mut head, is_handshake).map_err(failed)?;
+        if events.is_none() && head.status != StatusCode::SWITCHING_PROTOCOLS {
+            if may_stream {
+                route.upstream.cancel_takeover();
             }
-            Some(upgraded) => {
-                route.lease.slot = Some(route.upstream.slot);
-                Reply {
-                    response: Response::from_parts(head, full("")),
-                    upgrade: Some((upgraded, route.lease)),
-                }
+            if is_early {
+                // The rest of the request may never be read, and hyper would close silently.
+                head.headers.insert(CONNECTION, CLOSE);
             }
+            let body = self.stream(route, afterward, body, summary, reset);
+            return Ok(Response::from_parts(head, body).into());
+        }
+        let taken = route.upstream.take_over();
+        let (server, slot) = taken.ok_or_else(|| failed("its response's head is too large"))?;
+        route.lease.slot = Some(slot);
+        let (takeover, body) = match events {
+            None => (Takeover::WebSocket(server), full("")),
+            Some(decoder) => {
+                head.headers.insert(CONNECTION, CLOSE);
+                let endless = Body::new(StreamBody::new(stream::pending()));
+                (Takeover::Events(Source { server, decoder }), endless)
+            }
+        };
+        Ok(Reply {
+            response: Response::from_parts(head, body),
+            takeover: Some(Box::new((takeover, route.lease))),
         })
     }
 
@@ -445,6 +465,7 @@ impl Forwarder {
         upstream: &mut Upstream,
         lease: &Lease,
         request: Request<Body>,
+        may_stream: bool,
     ) -> Result<Response<Incoming>, Error> {
         let mut result = upstream.send(request).await;
         if let Err(error) = &mut result
@@ -455,6 +476,9 @@ impl Forwarder {
                 let unavailable =
                     |it| Error::Unavailable(self.cause(lease, self.cannot_connect(&it)));
                 *upstream = self.app.connect().await.map_err(unavailable)?;
+                if may_stream {
+                    upstream.prepare_takeover();
+                }
                 Ok::<_, Error>(upstream.send(request).await)
             };
             result = Box::pin(retry).await?;
@@ -495,28 +519,34 @@ impl Forwarder {
     /// Keeps a route open for as long as the returned body needs it.
     fn stream(
         self: &Arc<Self>,
-        route: Route,
+        mut route: Route,
         afterward: Afterward,
         mut body: Incoming,
-        is_event_stream: bool,
         summary: &Summary,
         reset: &CancellationToken,
     ) -> Body {
         // Most bodies arrive together with their head.
-        let first = body.frame().now_or_never().flatten();
+        let first = poll_now(body.frame()).flatten();
         let is_complete = body.is_end_stream() && !matches!(first, Some(Err(_)));
-        if is_complete && route.upstream.is_ready() {
+        if is_complete && (route.upstream.is_ready() || route.upstream.is_closed()) {
             self.keep(route.upstream, afterward);
             let data = first.and_then(|frame| frame.ok()?.into_data().ok());
             return full(data.unwrap_or_default());
         }
+        // hyper decodes the next chunk once the first has been taken, and it is often the last.
+        if route.upstream.refresh() && route.upstream.is_ready() {
+            self.keep(route.upstream, afterward);
+            return Body::new(StreamBody::new(
+                stream::iter(first).chain(BodyStream::new(body)),
+            ));
+        }
+        if route.lease.peer().is_none() && !is_complete {
+            route.upstream.acknowledge();
+        }
         let (mut end, ended) = oneshot::channel::<()>();
         let (this, summary) = (Arc::clone(self), summary.clone());
         let node = self.destination(&route.lease).clone();
-        let log = move |reason: &str| {
-            let cause = Cause::new(&node, format!("the response broke off: {reason}"));
-            this.errors.record(&summary, &Error::Truncated(cause));
-        };
+        let log = move |reason: &str| this.log_truncated(&summary, &node, reason);
         let (this, reset, log_overdue) = (Arc::clone(self), reset.clone(), log.clone());
         // Only a task can watch the lease, because nothing polls the body while the client is stalled.
         self.tasks.spawn(async move {
@@ -525,18 +555,12 @@ impl Forwarder {
                 lease,
                 ..
             } = route;
-            if lease.peer().is_none() && !is_complete {
-                upstream.acknowledge_partial_response().await;
-            }
             tokio::select! {
-                () = lease.overdue(is_event_stream) => if is_event_stream {
-                    // End the body before `upstream` is dropped, which would make it fail.
-                    drop(end);
-                } else {
+                () = lease.overdue(false) => {
                     log_overdue(lease.why_revoked());
                     reset.cancel();
                 },
-                () = end.closed() => if !matches!(afterward, Afterward::Close)
+                () = upstream.during(end.closed()) => if !matches!(afterward, Afterward::Close)
                     && let Ok(ready) = timeout(SETTLE_TIMEOUT, upstream.ready()).await
                     // Otherwise, the client may have caused the close, by leaving.
                     && (ready.is_ok() || is_complete)
@@ -551,11 +575,12 @@ impl Forwarder {
         }
         let frames = stream::iter(first).chain(BodyStream::new(body));
         let frames = frames.inspect_err(move |error| log(&with_sources(error)));
-        if is_event_stream {
-            // A client discards an incomplete event, so the stream can end anywhere.
-            return Body::new(StreamBody::new(frames.take_until(ended)));
-        }
         owning(StreamBody::new(frames), ended)
+    }
+
+    fn log_truncated(&self, summary: &Summary, node: &NodeId, reason: impl Display) {
+        let cause = Cause::new(node, format!("the response broke off: {reason}"));
+        self.errors.record(summary, &Error::Truncated(cause));
     }
 
     /// Keeps a connection whose exchange is complete, if it may be reused.
@@ -565,6 +590,36 @@ impl Forwarder {
             Afterward::KeepForPeer(peer) => self.peers.keep(peer, upstream),
             Afterward::KeepForApp(reuse) => self.app.keep(upstream, reuse),
         }
+    }
+
+    /// Relays an event stream until it ends, or until its lease is revoked.
+    pub async fn relay_events(
+        &self,
+        mut sink: Sink,
+        mut source: Source,
+        lease: Lease,
+        summary: Summary,
+    ) {
+        let _in_progress = self.cluster.traffic.all.token();
+        let result = tokio::select! {
+            result = sink.relay(&mut source) => result,
+            _ = lease.revoked() => Ok(()),
+        };
+        if let Err(Broken::Server(error)) = &result {
+            self.log_truncated(&summary, self.destination(&lease), error);
+        }
+        // A slow client must not hold up the key.
+        drop((source, lease));
+        // Box the ending, so that its timers take no memory while the stream is open.
+        Box::pin(async {
+            if result.is_ok() && matches!(timeout(GRACE, sink.finish()).await, Ok(Ok(()))) {
+                linger(sink.socket).await;
+            } else {
+                // A clean close could make a truncated response look complete.
+                sink.socket.reset_on_drop();
+            }
+        })
+        .await;
     }
 
     /// Relays a WebSocket until it ends, or until its lease is revoked.

@@ -59,7 +59,7 @@ impl HandoffRoute {
     }
 
     pub async fn delete(&self, app: &App, name: Name) -> AppReply {
-        let (_connection, response) = match self.send(app, &self.secret, name, None).await {
+        let (mut connection, response) = match self.send(app, &self.secret, name, None).await {
             Ok(sent) => sent,
             Err(failure) => return failure,
         };
@@ -68,7 +68,8 @@ impl HandoffRoute {
             StatusCode::OK => {
                 let content_type = response.headers().get(CONTENT_TYPE).map(to_bytes);
                 let stalling = || self.is_stalled.notified().map(|()| true);
-                match self.leaving.read(response.into_body(), stalling).await {
+                let reading = self.leaving.read(response.into_body(), stalling);
+                match connection.during(reading).await {
                     Ok(body) => {
                         let body = body.expect("it always reads on");
                         AppReply::State(KeyState { content_type, body })

@@ -270,7 +270,7 @@ impl AppHealth {
                     signs.answers_checks.fetch_or(has_host, Relaxed);
                     let _ = status.send(Ok(response.status()));
                     // Hanging up on the body would make many apps log an error.
-                    discard(response.into_body()).await;
+                    connection.during(discard(response.into_body())).await;
                 }
                 Err(error) => drop(status.send(Err(io::Error::other(error.into_error())))),
             }

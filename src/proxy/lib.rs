@@ -25,7 +25,7 @@
 //! 4. `forward` takes a request to its target. It arrives on a `downstream` connection, and leaves
 //!    on an `upstream` one, to the `app` or to one of the `peers`. A `lease` says for how long, and
 //!    `capacity` whether there is room. `upload` gives up on a stalled body.
-//! 5. `tunnel` relays a WebSocket once the app has accepted it.
+//! 5. `tunnel` relays a WebSocket once the app has accepted it, and `events` an event stream.
 //! 6. `error_log`, `advice` and [`metrics`] tell the operator what went wrong.
 //! 7. `node` starts all of this. The `driver` takes it through its lifecycle, in which it starts and
 //!    ends the app's [`command`], and waits for the `traffic`.
@@ -49,6 +49,7 @@ mod downstream;
 mod driver;
 mod error;
 mod error_log;
+mod events;
 mod forward;
 mod handoff;
 mod handoff_route;

@@ -272,8 +272,8 @@ impl Peers {
         call: &Call,
         body: Bytes,
     ) -> io::Result<T> {
-        let (upstream, response) = self.call(peer, call, body).await?;
-        let reply = read_message(response.into_body()).await?;
+        let (mut upstream, response) = self.call(peer, call, body).await?;
+        let reply = upstream.during(read_message(response.into_body())).await?;
         self.keep(peer.process, upstream);
         Ok(reply)
     }

@@ -4,9 +4,9 @@ use std::io::{self, IoSlice};
 use std::net::SocketAddr;
 use std::path::Path;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
@@ -17,9 +17,11 @@ use ringpost_net::listen::idle::{keep_alive, keep_client_alive};
 use ringpost_net::peer::connection::PeerStream;
 use ringpost_net::runtime::local_ports;
 use socket2::SockRef;
-use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf, Ready};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, Interest, ReadBuf, Ready};
 use tokio::net::TcpStream;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
+
+use crate::rules::lifecycle::GRACE;
 
 /// The kernel's receive buffer for the app's and the peers' sockets, which Linux doubles. It would
 /// otherwise grow to megabytes on every hop behind a stalled client. Those hops are short, so this
@@ -131,8 +133,20 @@ pub fn configure_peer(stream: PeerStream) -> io::Result<Socket> {
     Ok(Box::new(stream))
 }
 
+/// Closes a connection in stages (RFC 9112, section 9.6). If the client is still uploading, closing
+/// at once would reset it, and it could lose the response.
+pub async fn linger(mut socket: Socket) {
+    let closing = async {
+        socket.shutdown().await?;
+        tokio::io::copy(&mut socket, &mut tokio::io::sink()).await
+    };
+    let _ = timeout(GRACE, closing).await;
+}
+
 /// A socket that hyper uses while its owner can still inspect it.
-pub struct Lent<'a>(pub &'a Mutex<Socket>);
+///
+/// The flag is set whenever hyper has written all that it has.
+pub struct Lent<'a>(pub &'a Mutex<Socket>, pub &'a AtomicBool);
 
 impl AsyncRead for Lent<'_> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Polled<()> {
@@ -159,7 +173,9 @@ impl AsyncWrite for Lent<'_> {
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled<()> {
-        Pin::new(&mut *locked(self.0)).poll_flush(cx)
+        ready!(Pin::new(&mut *locked(self.0)).poll_flush(cx))?;
+        self.1.store(true, Relaxed);
+        Poll::Ready(Ok(()))
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled<()> {
@@ -167,21 +183,37 @@ impl AsyncWrite for Lent<'_> {
     }
 }
 
+/// A socket that can keep a copy of what is read from it.
+pub struct Tapped {
+    pub socket: Socket,
+    /// Dropped if it outgrows [`COPY_BYTES_MAX`].
+    pub copy: Option<Vec<u8>>,
+}
+
+/// Room for the largest response head, and for what hyper reads along with it.
+const COPY_BYTES_MAX: usize = 8 * BUFFER_BYTES;
+
 /// A socket whose failed writes appear to succeed, so that only reads report a broken connection.
 ///
 /// An app that rejects an upload responds and hangs up without reading it. hyper would report the
 /// failed write, and the client would get our 502 in place of the app's 413.
-pub struct IgnoreWriteErrors(pub Arc<Mutex<Socket>>);
+pub struct IgnoreWriteErrors(pub Arc<Mutex<Tapped>>);
 
 impl AsyncRead for IgnoreWriteErrors {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Polled<()> {
-        Pin::new(&mut *locked(&self.0)).poll_read(cx, buf)
+        let (Tapped { socket, copy }, start) = (&mut *locked(&self.0), buf.filled().len());
+        ready!(Pin::new(socket).poll_read(cx, buf))?;
+        copy.take_if(|copy| {
+            copy.extend_from_slice(&buf.filled()[start..]);
+            copy.len() > COPY_BYTES_MAX
+        });
+        Poll::Ready(Ok(()))
     }
 }
 
 impl AsyncWrite for IgnoreWriteErrors {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Polled<usize> {
-        let written = Pin::new(&mut *locked(&self.0)).poll_write(cx, buf);
+        let written = Pin::new(&mut locked(&self.0).socket).poll_write(cx, buf);
         written.map(|result| Ok(result.unwrap_or(buf.len())))
     }
 
@@ -191,7 +223,7 @@ impl AsyncWrite for IgnoreWriteErrors {
         parts: &[IoSlice<'_>],
     ) -> Polled<usize> {
         let all = |_| parts.iter().map(|part| part.len()).sum();
-        poll_write_parts(&mut *locked(&self.0), cx, parts)
+        poll_write_parts(&mut locked(&self.0).socket, cx, parts)
             .map(|result| Ok(result.unwrap_or_else(all)))
     }
 
@@ -200,13 +232,13 @@ impl AsyncWrite for IgnoreWriteErrors {
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled<()> {
-        Pin::new(&mut *locked(&self.0))
+        Pin::new(&mut locked(&self.0).socket)
             .poll_flush(cx)
             .map(|_| Ok(()))
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled<()> {
-        Pin::new(&mut *locked(&self.0))
+        Pin::new(&mut locked(&self.0).socket)
             .poll_shutdown(cx)
             .map(|_| Ok(()))
     }

@@ -144,8 +144,8 @@ struct Connection {
     verdict: AdmissionVerdict,
     /// Random, so that no other connection to any node has it.
     id: u64,
-    /// Set once a trusted proxy's connection has become one client's WebSocket.
-    websocket: OnceLock<Forwarded>,
+    /// Set once a trusted proxy's connection has become one client's WebSocket or event stream.
+    stream: OnceLock<Forwarded>,
     stranger: Option<Reservation>,
     _counted: capacity::Incoming,
 }
@@ -194,7 +194,7 @@ impl Connection {
             },
             verdict,
             id: rand::random(),
-            websocket: OnceLock::new(),
+            stream: OnceLock::new(),
             stranger,
             _counted: node.capacity.count_incoming(),
         };
@@ -309,7 +309,7 @@ impl Handler for Connection {
             }?;
             match forwarded {
                 None => {}
-                Some(forwarded) if reply.upgrade.is_some() => drop(self.websocket.set(forwarded)),
+                Some(forwarded) if reply.takeover.is_some() => drop(self.stream.set(forwarded)),
                 Some(forwarded) => reply.response = reply.response.map(|it| owning(it, forwarded)),
             }
             Ok(reply)

@@ -11,10 +11,12 @@
 //! - [`headers`] decides which headers pass through.
 //! - [`reuse`] decides who may use a connection to the app next.
 //! - [`frames`] finds the places in a WebSocket where a Close frame fits.
+//! - [`chunks`] decodes the body of an event stream.
 
 // Callers pass in the time and random values. See clippy.toml for the forbidden methods.
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
+pub mod chunks;
 pub mod failover;
 #[cfg(test)]
 mod fixture;
