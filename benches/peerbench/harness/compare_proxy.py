@@ -21,6 +21,8 @@ FAILOVER_KEYS = 60
 HANDSHAKE_TIMEOUT_SECONDS = 30
 # Enough connections to keep a proxy busy with small requests, and with large ones.
 SMALL_LOAD = {"users": 32}
+# Each has its own address, and keeps its connection alive.
+MANY_CLIENTS = 1000
 LARGE_LOAD = {"users": 2, "bytes": 2**20}
 DELIVERY_BYTES = 200
 
@@ -92,6 +94,11 @@ def get(cluster, options):
     return traffic(cluster, options, "exchange", kind="get", path=KEYED_PATH, bytes=0, **SMALL_LOAD)
 
 
+def many_gets(cluster, options):
+    users = min(MANY_CLIENTS, options.connections)
+    return traffic(cluster, options, "exchange", kind="get", path=KEYED_PATH, bytes=0, users=users)
+
+
 def deliver(cluster, options):
     address, path = cluster.deployment.proxies.delivery()
     load = SMALL_LOAD | {"bytes": DELIVERY_BYTES}
@@ -142,6 +149,7 @@ LOCAL = ("one hop", 0, False, echo)
 FORWARDED = ("two hops", 1, False, echo)
 ENCRYPTED = ("two hops with TLS", 1, True, echo)
 LOCAL_GET = ("one hop", 0, False, get)
+MANY_GETS = ("one hop", 0, False, many_gets)
 ENCRYPTED_GET = ("two hops with TLS", 1, True, get)
 LOCAL_DELIVERY = ("one hop", 0, False, deliver)
 ENCRYPTED_DELIVERY = ("two hops with TLS", 1, True, deliver)
@@ -157,6 +165,7 @@ ROWS = [
     ("CPU per message, two hops with TLS, µs", ENCRYPTED, "cpu_us"),
     ("Median round trip, two hops with TLS, µs", ENCRYPTED, "p50_us"),
     ("CPU per GET, one hop, µs", LOCAL_GET, "cpu_us"),
+    ("CPU per GET from 1,000 addresses, one hop, µs", MANY_GETS, "cpu_us"),
     ("CPU per GET, two hops with TLS, µs", ENCRYPTED_GET, "cpu_us"),
     ("CPU per `/v1/keys` delivery, one hop, µs", LOCAL_DELIVERY, "cpu_us"),
     ("CPU per `/v1/keys` delivery, two hops with TLS, µs", ENCRYPTED_DELIVERY, "cpu_us"),

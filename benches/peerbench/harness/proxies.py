@@ -174,7 +174,7 @@ class Nginx:
                 upstream next {{
                     hash $arg_key consistent;
                     {" ".join(f"server {upstream};" for upstream in upstreams)}
-                    keepalive 256;
+                    keepalive {MAX_CLIENTS};
                     keepalive_requests 1000000;
                 }}
                 server {{
