@@ -8,6 +8,7 @@ mod app;
 mod commands;
 mod cooperation;
 mod defaults;
+mod events;
 mod exits;
 mod faults;
 #[path = "../../cluster/long/peer_trust/files.rs"]

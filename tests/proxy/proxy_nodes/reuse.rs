@@ -24,11 +24,12 @@ use crate::wire::{EVENTS, OK, UPGRADE, Wire};
 /// The other cases run while the first waits 5 s for its keys to be released.
 #[test]
 fn connections_are_reused_only_when_that_is_safe_and_never_run_out() {
-    let cases: [(usize, Case); 8] = [
+    let cases: [(usize, Case); 9] = [
         (2, the_app_can_listen_on_a_unix_socket),
         (2, many_requests_need_few_connections),
         (2, an_unclean_exchange_is_the_last_on_its_connection),
         (2, a_connection_serves_only_one_client),
+        (1, hundreds_of_clients_each_keep_their_connection),
         (2, a_connection_is_kept_as_long_as_the_app_announces),
         (2, stalled_uploads_leave_room_for_probes_and_deliveries),
         (
@@ -306,6 +307,21 @@ fn a_connection_serves_only_one_client(mut proxies: Proxies) {
         clients.len() < requests.len() * 2 / 3,
         "each reuses its own"
     );
+}
+
+fn hundreds_of_clients_each_keep_their_connection(proxies: Proxies) {
+    let proxies = proxies.started();
+    let response = OK.replace("OK", "OK\r\nKeep-Alive: timeout=600");
+    let open = |_| proxies.manual((0, "", 0), "GET", "");
+    let exchanges = (0..300).map(open).map(|(mut client, mut app)| {
+        app.send(&response);
+        assert_eq!(client.response().body, "ok");
+        (client, app)
+    });
+    for (mut client, mut app) in exchanges.collect::<Vec<_>>() {
+        client.request("GET /again", "");
+        assert_eq!(app.head().expect("it is reused").target(), "/again");
+    }
 }
 
 fn a_connection_is_kept_as_long_as_the_app_announces(proxies: Proxies) {

@@ -126,6 +126,26 @@ fn the_cluster_secret_is_rotated_node_by_node_without_losing_a_member() {
 }
 
 #[test]
+fn removing_a_secret_ends_forwarded_websockets_and_admits_no_resumed_session() {
+    let [old, new] = ["old", "new"].map(secret);
+    let mut proxies = Proxies::reserve(2, &[]);
+    set_secrets(&mut proxies.cluster, 0, &[old.clone(), new.clone()]);
+    set_secrets(&mut proxies.cluster, 1, &[new.clone(), old]);
+    let proxies = proxies.started();
+    let key = proxies.key_of(1);
+    // Each takes a connection, and leaves n1 with a ticket for the next.
+    let tunnels = [(); 4].map(|()| proxies.tunnel((0, &key, 1)));
+    write(&secret_file(&proxies.cluster, 1), &new);
+    for (mut client, mut app) in tunnels {
+        app.expect_end();
+        client.expect_end();
+    }
+    let seen = proxies.requests().len();
+    let response = proxies.connect(0).get(&format!("/?room={key}"), UPGRADE);
+    assert_eq!((response.status(), proxies.requests().len()), (503, seen));
+}
+
+#[test]
 fn the_client_admin_and_peer_ports_use_tls() {
     let mut proxies = Proxies::reserve(2, &[]);
     let ca = Ca::new("nodes");
