@@ -7,15 +7,15 @@
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::net::IpAddr;
-use std::pin::pin;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 use std::task::{Poll, ready};
 use std::time::Duration;
 
-use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, OptionFuture};
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt as _};
 use http_body_util::BodyExt as _;
 use hyper::body::{Body as _, Incoming};
 use hyper::header::CONNECTION;
@@ -179,7 +179,39 @@ pub struct Policy {
     pub closes_on_stop: bool,
 }
 
+/// Something that happens to a connection, and that hyper knows nothing about.
+enum Alarm {
+    Stopping,
+    /// The first request is due.
+    Deadline,
+    Reset,
+}
+
 impl Policy {
+    /// A set polls only what has been woken, so these cost a request nothing.
+    fn alarms<'a>(
+        &self,
+        node: &'a Forwarder,
+        reset: &'a CancellationToken,
+        is_stuck: impl Fn() -> bool + Send + 'a,
+    ) -> FuturesUnordered<BoxFuture<'a, Alarm>> {
+        let closed_at = &node.cluster.traffic.closed_at;
+        let stopping = || closed_at.wait().map(|_| Alarm::Stopping).boxed();
+        let deadline = |at| sleep_until(at).map(|()| Alarm::Deadline).boxed();
+        let checking = reset.run_until_cancelled(async move {
+            sleep(CHECK_INTERVAL).await;
+            while !is_stuck() {
+                sleep(CHECK_INTERVAL).await;
+            }
+        });
+        let alarms = [
+            Some(checking.map(|_| Alarm::Reset).boxed()),
+            self.closes_on_stop.then(stopping),
+            self.deadline.map(deadline),
+        ];
+        alarms.into_iter().flatten().collect()
+    }
+
     fn builder(&self) -> http1::Builder {
         let mut builder = http1::Builder::new();
         builder
@@ -261,8 +293,17 @@ pub async fn serve(
     let io = TokioIo::new(Lent(&socket, &is_flushed));
     let mut connection = policy.builder().serve_connection(io, service);
 
-    let mut stopping = pin!(node.cluster.traffic.closed_at.wait().fuse());
-    let mut first_deadline = pin!(OptionFuture::from(policy.deadline.map(sleep_until)).fuse());
+    let is_stuck = || {
+        // hyper stops reading once it holds bytes of the next request or of an unread body. It
+        // would then keep a long poll open forever for a client that has gone.
+        let has_hung_up = locked(&socket).has_hung_up();
+        // A client that reads nothing can keep its 101 from being written.
+        let is_late = locked(&pending)
+            .as_ref()
+            .is_some_and(|it| it.lease.delays_release());
+        has_hung_up || is_late || handler.delays_release()
+    };
+    let mut alarms = policy.alarms(node, &reset, is_stuck);
     let is_intact = loop {
         tokio::select! {
             result = poll_fn(|cx| {
@@ -285,28 +326,21 @@ pub async fn serve(
                 }
                 break error.is_parse() || error.is_timeout();
             }
-            // hyper would add `Connection: close` to a 101, which some clients reject. A handshake
-            // ends the connection soon anyway, or else the node's exit does.
-            _ = &mut stopping, if policy.closes_on_stop => if !is_handshake.load(Relaxed) {
-                std::pin::Pin::new(&mut connection).graceful_shutdown();
+            Some(alarm) = alarms.next() => match alarm {
+                // hyper would add `Connection: close` to a 101, which some clients reject. A
+                // handshake ends the connection soon anyway, or else the node's exit does.
+                Alarm::Stopping => if !is_handshake.load(Relaxed) {
+                    std::pin::Pin::new(&mut connection).graceful_shutdown();
+                },
+                Alarm::Deadline => if !has_request.load(Relaxed) {
+                    return;
+                },
+                Alarm::Reset => break false,
             },
-            () = sleep(CHECK_INTERVAL) => {
-                // hyper stops reading once it holds bytes of the next request or of an unread body.
-                // It would then keep a long poll open forever for a client that has gone.
-                let has_hung_up = locked(&socket).has_hung_up();
-                // A client that reads nothing can keep its 101 from being written.
-                let is_stuck = locked(&pending).as_ref().is_some_and(|it| it.lease.delays_release());
-                if has_hung_up || is_stuck || handler.delays_release() {
-                    break false;
-                }
-            }
-            Some(()) = &mut first_deadline => if !has_request.load(Relaxed) {
-                return;
-            },
-            () = reset.cancelled() => break false,
         }
     };
 
+    drop(alarms);
     let already_read = connection.into_parts().read_buf;
     let socket = socket.into_inner().expect(POISONED);
     let pending = locked(&pending).take();

@@ -230,7 +230,7 @@ pub async fn read_message<T: DeserializeOwned>(body: Incoming) -> io::Result<T> 
 pub struct Peers {
     gate: Arc<PeerGate>,
     capacity: Arc<Capacity>,
-    peers: Mutex<HashMap<ProcessId, Peer>>,
+    by_process: Mutex<HashMap<ProcessId, Peer>>,
 }
 
 struct Peer {
@@ -240,11 +240,10 @@ struct Peer {
 
 impl Peers {
     pub fn new(gate: Arc<PeerGate>, capacity: Arc<Capacity>) -> Self {
-        let peers = Mutex::default();
         Self {
             gate,
             capacity,
-            peers,
+            by_process: Mutex::default(),
         }
     }
 
@@ -318,13 +317,13 @@ impl Peers {
 
     /// Closes most idle connections, because their descriptors or ports are needed.
     pub fn make_room(&self) {
-        for peer in locked(&self.peers).values_mut() {
+        for peer in locked(&self.by_process).values_mut() {
             peer.idle.limit(IDLE_WHEN_FULL);
         }
     }
 
     fn with<R>(&self, id: ProcessId, f: impl FnOnce(&mut Peer) -> R) -> R {
-        f(locked(&self.peers).entry(id).or_insert_with(|| Peer {
+        f(locked(&self.by_process).entry(id).or_insert_with(|| Peer {
             idle: Pool::default(),
             dials: Arc::new(Semaphore::new(DIALS_MAX)),
         }))
@@ -334,7 +333,7 @@ impl Peers {
     pub async fn expire(&self) {
         loop {
             sleep(SWEEP_INTERVAL).await;
-            locked(&self.peers).retain(|_, peer| {
+            locked(&self.by_process).retain(|_, peer| {
                 peer.idle.expire(Instant::now(), drop);
                 !peer.idle.is_empty() || Arc::strong_count(&peer.dials) > 1
             });

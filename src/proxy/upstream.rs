@@ -116,6 +116,7 @@ impl Upstream {
 
     /// Sends a request, and returns as soon as the head of its response has arrived. The error
     /// contains the request if none of it was written.
+    #[expect(clippy::result_large_err, reason = "hyper's own result, passed on")]
     pub fn send(
         &mut self,
         request: Request<Body>,
