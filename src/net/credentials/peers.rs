@@ -35,7 +35,8 @@ use rustls::pki_types::{
 };
 use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
 use rustls::{
-    ClientConfig, DigitallySignedStruct, RootCertStore, ServerConfig, SignatureScheme, version,
+    ClientConfig, DigitallySignedStruct, NamedGroup, RootCertStore, ServerConfig, SignatureScheme,
+    version,
 };
 use tokio_util::sync::CancellationToken;
 use x509_parser::asn1_rs::Tag;
@@ -174,7 +175,13 @@ impl Credentials {
         chain: Vec<CertificateDer<'static>>,
         key: PrivateKeyDer<'static>,
     ) -> Result<Self, rustls::Error> {
-        let provider = crypto_provider();
+        let mut provider = Arc::unwrap_or_clone(crypto_provider());
+        // The default is P-384, which costs several times as much as the rest of a handshake, and
+        // is stronger than the signatures that it relies on.
+        provider
+            .kx_groups
+            .sort_by_key(|it| it.name() != NamedGroup::X25519);
+        let provider = Arc::new(provider);
         let roots = Arc::new(roots);
         let clients =
             WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider))

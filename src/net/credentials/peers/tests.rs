@@ -51,6 +51,8 @@ fn accept(
         client.process_new_packets()?;
     }
     assert_eq!(client.alpn_protocol(), Some(ALPN));
+    let group = client.negotiated_key_exchange_group().unwrap();
+    assert_eq!(group.name(), NamedGroup::X25519);
     let first = |chain: Option<&[CertificateDer<'_>]>| {
         NodeNames::from_certificate(&chain.unwrap()[0]).unwrap()
     };
