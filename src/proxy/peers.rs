@@ -49,9 +49,7 @@ use crate::upstream::{Pool, Upstream};
 /// How long an unused connection to a peer is kept. A new one costs two more round trips and a TLS
 /// handshake. The peer closes it after 75 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum number of idle connections to one peer.
-const IDLE_MAX: usize = 256;
-/// The same for a node that is short of descriptors or ports.
+/// Maximum number of idle connections to a peer, once either node is short of descriptors or ports.
 const IDLE_WHEN_FULL: usize = 8;
 const SWEEP_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum number of new connections in progress to one peer. Further requests wait. A peer evicts
@@ -259,6 +257,10 @@ impl Peers {
         })?;
         if let Err(refusal) = decode_verdict(&response) {
             self.keep(peer.process, upstream);
+            if let Refusal::Final(_) = refusal {
+                // The peer may be full, and each idle connection takes one of its descriptors.
+                self.with(peer.process, |peer| peer.idle.limit(IDLE_WHEN_FULL));
+            }
             return Err(refusal);
         }
         Ok(upstream)
@@ -311,7 +313,6 @@ impl Peers {
     pub fn keep(&self, peer: ProcessId, upstream: Upstream) {
         self.with(peer, |peer| {
             peer.idle.put(upstream, Instant::now() + IDLE_TIMEOUT);
-            peer.idle.limit(IDLE_MAX);
         });
     }
 

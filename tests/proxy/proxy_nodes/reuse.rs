@@ -345,21 +345,26 @@ fn a_connection_is_kept_as_long_as_the_app_announces(proxies: Proxies) {
 }
 
 fn stalled_uploads_leave_room_for_probes_and_deliveries(mut proxies: Proxies) {
-    const FILES: usize = 320;
+    /// The reserve must have room for the 64 connections that a peer opens at once.
+    const FILES: usize = 1024;
     let limited = format!(r#"ulimit -n {FILES}; exec "$0" "$@""#);
     proxies.cluster.nodes[1].runner = ["sh", "-c", &limited].map(str::to_owned).into();
     let proxies = proxies.started();
     let key = proxies.key_of(1);
     let head = format!("POST /?room={key} HTTP/1.1\r\nHost: app\r\nContent-Length: 9\r\n\r\nx");
     for entry in [0, 1] {
-        let stalled = (0..FILES * 2 / 3).map(|_| {
+        let stalled = (0..FILES * 3 / 4).map(|_| {
             let mut client = proxies.connect(entry);
             // A full node may already have closed it.
             let _ = client.0.get_mut().write_all(head.as_bytes());
             client
         });
         let stalled: Vec<_> = stalled.collect();
-        wait_for_status(proxies.node(1), "full      n2");
+        assert_logged(
+            proxies.node(entry),
+            &json!({"status": 503}),
+            "the open file limit",
+        );
         assert!(proxies.node(1).is_ready());
         assert_eq!(deliver(&proxies, 1, &key), "n2");
         assert_eq!(proxies.node(1).metric("ringpost_accept_errors_total"), 0);
