@@ -7,6 +7,7 @@
 use std::error::Error as _;
 use std::fmt::Display;
 use std::io;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -45,12 +46,13 @@ use crate::rules::headers::{
 use crate::rules::holds::{Kind, Outcome};
 use crate::rules::lifecycle::{GRACE, Lifecycle, Phase};
 use crate::rules::member::{AppState, ProcessId};
-use crate::rules::reuse::{Reuse, Usage, has_body};
+use crate::rules::reuse::{Reuse, Usage};
 use crate::rules::search::Search;
 use crate::rules::target::{Key, Refusal, Target};
 use crate::rules::view::{Member, View};
 use crate::socket::{is_exhaustion, linger};
 use crate::tunnel::{Tunnel, Upgraded};
+use crate::upload::Tracked;
 use crate::upstream::{Upstream, poll_now};
 
 /// How long hyper gets to finish an exchange whose body has been dropped. It needs only to be polled.
@@ -373,10 +375,9 @@ impl Forwarder {
         let event_source = EventSource::of(method, headers);
         let reuse = Reuse::after_request(route.usage, method, headers);
         let reuse = reuse.filter(|_| !route.upstream.is_single_use);
-        // hyper drops the body once it has taken all of it.
-        let unsent = has_body(headers).then(Arc::<()>::default);
-        if let Some(unsent) = &unsent {
-            request = request.map(|body| owning(body, Arc::clone(unsent)));
+        let is_sent = (!request.body().is_end_stream()).then(Arc::<AtomicBool>::default);
+        if let Some(is_sent) = &is_sent {
+            request = request.map(|body| Tracked(body, Arc::clone(is_sent)).boxed());
         }
         if lease.peer().is_some() {
             counts.forwarded.inc();
@@ -387,7 +388,7 @@ impl Forwarder {
                 request.headers_mut().entry(CONNECTION).or_insert(CLOSE);
             }
         }
-        let may_stream = route.usage == Usage::Stream && unsent.is_none();
+        let may_stream = route.usage == Usage::Stream && is_sent.is_none();
         if may_stream {
             route.upstream.prepare_takeover();
         }
@@ -413,7 +414,7 @@ impl Forwarder {
             route.lease.record(Outcome::Rejected);
         }
         let lease = &route.lease;
-        let is_early = unsent.is_some_and(|it| Arc::strong_count(&it) > 1);
+        let is_early = is_sent.is_some_and(|it| !it.load(Relaxed));
         let afterward = match lease.peer() {
             Some(_) if is_early || route.usage == Usage::Stream => Afterward::Close,
             Some(peer) => Afterward::KeepForPeer(peer.process),

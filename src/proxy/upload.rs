@@ -1,6 +1,8 @@
-//! Gives up on a request body that its client has stopped sending.
+//! Watches a request body: whether its client has stopped sending, and whether all of it has left.
 
 use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -58,6 +60,37 @@ impl<B: Body + Unpin, F: FnOnce() + Unpin> Body for Upload<B, F> {
 
     fn size_hint(&self) -> SizeHint {
         self.body.size_hint()
+    }
+}
+
+/// A body that sets a flag once all of it has been taken.
+pub struct Tracked<B>(pub B, pub Arc<AtomicBool>);
+
+impl<B: Body + Unpin> Body for Tracked<B> {
+    type Data = B::Data;
+    type Error = B::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<B::Data>, B::Error>>> {
+        let frame = ready!(Pin::new(&mut self.0).poll_frame(cx));
+        let is_last = |frame: &Frame<_>| frame.is_trailers() || self.0.is_end_stream();
+        if frame
+            .as_ref()
+            .is_none_or(|it| it.as_ref().is_ok_and(is_last))
+        {
+            self.1.store(true, Relaxed);
+        }
+        Poll::Ready(frame)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.0.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.0.size_hint()
     }
 }
 

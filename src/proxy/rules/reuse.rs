@@ -183,7 +183,7 @@ fn authenticates_connection(headers: &HeaderMap) -> bool {
 }
 
 /// Returns whether a message announces a body.
-pub fn has_body(headers: &HeaderMap) -> bool {
+fn has_body(headers: &HeaderMap) -> bool {
     let length = headers.get(CONTENT_LENGTH);
     length.is_some_and(|length| length != "0") || headers.contains_key(TRANSFER_ENCODING)
 }
