@@ -220,6 +220,8 @@ impl Policy {
             .max_header_size(self.header_bytes_max)
             .max_buf_size(self.header_bytes_max.max(BUFFER_BYTES))
             .max_headers(self.headers_max)
+            // The entry node adds it. A verdict then has no headers, which makes it cheap to parse.
+            .auto_date_header(self.client.is_some())
             .preserve_header_case(true)
             .title_case_headers(true);
         builder

@@ -84,9 +84,12 @@ pub struct Offer {
 
 impl Call {
     fn to_request(&self, body: Bytes) -> Request<Body> {
-        let of_key = |Key(hash): Key, referrer: &Option<ProcessId>| match referrer {
-            Some(ProcessId(referrer)) => format!("/keys/{hash}/{referrer}"),
-            None => format!("/keys/{hash}"),
+        let of_key = |Key(hash): Key, referrer: &Option<ProcessId>| {
+            // Enough for a query too. Writing to a string cannot fail.
+            let mut path = String::with_capacity(128);
+            let _ = write!(path, "/keys/{hash}");
+            let _ = referrer.map(|ProcessId(referrer)| write!(path, "/{referrer}"));
+            path
         };
         let mut request = Request::builder();
         let (method, path) = match self {
@@ -156,8 +159,6 @@ impl Call {
 }
 
 fn with_origin(mut path: String, origin: Option<Origin>) -> String {
-    // Enough for an IPv6 address and a `u64`. Writing to a string cannot fail.
-    path.reserve(64);
     path.push('?');
     let _ = origin
         .and_then(|it| it.address)

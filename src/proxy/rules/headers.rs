@@ -186,12 +186,12 @@ fn is_event_stream(media_type: &[u8]) -> bool {
 /// Returns the host that a request is for (RFC 9112, section 3.2).
 fn host(uri: &Uri, version: Version, headers: &HeaderMap) -> Result<HeaderValue, &'static str> {
     const INVALID: &str = "a request must have exactly one Host header";
-    let lines: Vec<_> = headers.get_all(HOST).iter().collect();
-    match (uri.authority(), &lines[..]) {
-        (Some(authority), [] | [_]) => authority.as_str().parse().map_err(|_| INVALID),
-        (None, [host]) => Ok((*host).clone()),
+    let mut lines = headers.get_all(HOST).iter();
+    match (uri.authority(), lines.next(), lines.next()) {
+        (Some(authority), _, None) => authority.as_str().parse().map_err(|_| INVALID),
+        (None, Some(host), None) => Ok(host.clone()),
         // The health checks of some load balancers omit it.
-        (None, []) if version == Version::HTTP_10 => Ok(HeaderValue::from_static("localhost")),
+        (None, None, _) if version == Version::HTTP_10 => Ok(HeaderValue::from_static("localhost")),
         _ => Err(INVALID),
     }
 }

@@ -71,7 +71,7 @@ impl KeySource {
         match self {
             Self::Query(wanted) => pairs(uri.query().unwrap_or_default().as_bytes(), b'&')
                 .filter(|(name, _)| form_decode(name) == wanted.as_bytes())
-                .map(|(_, value)| form_decode(value))
+                .map(|(_, value)| form_decode(value).into_owned())
                 .collect(),
             Self::Header(name) => {
                 let lines = headers.get_all(name).iter();
@@ -158,9 +158,14 @@ fn pairs(list: &[u8], separator: u8) -> impl Iterator<Item = (&[u8], &[u8])> {
 }
 
 /// Decodes a query's name or value. The `form_urlencoded` crate would replace invalid UTF-8.
-fn form_decode(encoded: &[u8]) -> Vec<u8> {
+fn form_decode(encoded: &[u8]) -> Cow<'_, [u8]> {
+    if !encoded.contains(&b'+') {
+        return percent_decode(encoded).into();
+    }
     let unplus = |byte: &u8| if *byte == b'+' { b' ' } else { *byte };
-    percent_decode(&encoded.iter().map(unplus).collect::<Vec<_>>()).collect()
+    percent_decode(&encoded.iter().map(unplus).collect::<Vec<_>>())
+        .collect::<Vec<_>>()
+        .into()
 }
 
 /// Strips the quotes that may surround a cookie's value (RFC 6265, section 4.1.1).
