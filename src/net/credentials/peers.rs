@@ -176,11 +176,11 @@ impl Credentials {
         key: PrivateKeyDer<'static>,
     ) -> Result<Self, rustls::Error> {
         let mut provider = Arc::unwrap_or_clone(crypto_provider());
-        // The default is P-384, which costs several times as much as the rest of a handshake, and
-        // is stronger than the signatures that it relies on.
+        // rustls picks P-384 whenever both ends have it, in whatever order. That costs several times
+        // as much as the rest of a handshake.
         provider
             .kx_groups
-            .sort_by_key(|it| it.name() != NamedGroup::X25519);
+            .retain(|it| it.name() == NamedGroup::X25519);
         let provider = Arc::new(provider);
         let roots = Arc::new(roots);
         let clients =

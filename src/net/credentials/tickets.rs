@@ -37,7 +37,7 @@ impl ClientSessionStore for Tickets {
         tickets.remove(index).map(|(_, ticket)| ticket)
     }
 
-    // All nodes support the same key exchange, and none speaks TLS 1.2.
+    // Nodes have only one key exchange, and do not speak TLS 1.2.
     fn set_kx_hint(&self, _: ServerName<'static>, _: NamedGroup) {}
 
     fn kx_hint(&self, _: &ServerName<'_>) -> Option<NamedGroup> {
