@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex};
 use std::task::{Poll, ready};
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::future::{BoxFuture, OptionFuture};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
@@ -319,13 +320,7 @@ pub async fn serve(
                 connection.poll_unpin(cx)
             }) => {
                 let Err(error) = result else { break true };
-                // hyper has already responded to a request that it could not parse.
-                if error.is_parse_too_large() {
-                    node.errors.record(&summarize(None), &Error::HeadTooLarge);
-                } else if error.is_parse() {
-                    let error = Error::BadRequest("the request is not valid HTTP/1.1");
-                    node.errors.record(&summarize(None), &error);
-                }
+                log_unparsed(node, &summarize(None), &error);
                 break error.is_parse() || error.is_timeout();
             }
             Some(alarm) = alarms.next() => match alarm {
@@ -350,23 +345,36 @@ pub async fn serve(
         // A clean close could make a truncated response look complete.
         _ if !is_intact => socket.reset_on_drop(),
         None => linger(socket).await,
-        Some(pending) => pending.spawn(
-            node,
-            Upgraded {
-                socket,
-                already_read,
-            },
-            handler,
-        ),
+        Some(pending) => pending.spawn(node, socket, already_read, handler),
+    }
+}
+
+/// Logs a request that hyper could not parse, and has already responded to.
+fn log_unparsed(node: &Forwarder, summary: &Summary, error: &hyper::Error) {
+    if error.is_parse_too_large() {
+        node.errors.record(summary, &Error::HeadTooLarge);
+    } else if error.is_parse() {
+        let error = Error::BadRequest("the request is not valid HTTP/1.1");
+        node.errors.record(summary, &error);
     }
 }
 
 impl Pending {
     /// The connection's task is large, so a stream gets a new one. The handler keeps it counted.
-    fn spawn(self, node: &Arc<Forwarder>, client: Upgraded, handler: Box<dyn Handler>) {
+    fn spawn(
+        self,
+        node: &Arc<Forwarder>,
+        socket: Socket,
+        already_read: Bytes,
+        handler: Box<dyn Handler>,
+    ) {
         let (forwarder, mut lease, summary) = (Arc::clone(node), self.lease, self.summary);
         match self.takeover {
             Takeover::WebSocket(server) => {
+                let client = Upgraded {
+                    socket,
+                    already_read,
+                };
                 let mut tunnel = Tunnel::new(client, server);
                 node.tasks.spawn(async move {
                     forwarder.relay(&mut tunnel, &mut lease).await;
@@ -374,7 +382,7 @@ impl Pending {
                 });
             }
             Takeover::Events(source) => {
-                let sink = Sink::new(client.socket, self.version == Version::HTTP_11);
+                let sink = Sink::new(socket, self.version == Version::HTTP_11);
                 node.tasks.spawn(async move {
                     forwarder.relay_events(sink, source, lease, summary).await;
                     drop(handler);
