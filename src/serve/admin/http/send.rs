@@ -1,15 +1,27 @@
 //! `POST /v1/send`, the endpoint that backends use to send messages.
 
 use axum::extract::{Request, State};
+use ringpost_protocol::api::query::Flag;
 use ringpost_protocol::api::reply;
 use ringpost_protocol::api::status::set_retry_after;
 use ringpost_protocol::api::submission::{Submission, parse};
 use ringpost_protocol::client::json::receipts::{AnyReceipt, FailedReceipt};
+use serde::Deserialize;
+use utoipa::IntoParams;
 
-use super::extract::AdminState;
+use super::extract::{AdminState, Query};
 use super::schemas::{Receipts, SendBody, SendFailure};
 use crate::request::{check_content_type, trace_context};
 use crate::response::{HandlerResult, encoded_json};
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(super) struct SendQuery {
+    /// Keep an array in order for each recipient, across senders and retries: if a message must be
+    /// retried, the later ones to its recipient fail too. Resend the failed messages in order.
+    #[param(value_type = Option<bool>, default = false)]
+    ordered: Option<Flag>,
+}
 
 /// Send messages
 ///
@@ -27,7 +39,7 @@ use crate::response::{HandlerResult, encoded_json};
 #[utoipa::path(
     post,
     path = "/v1/send",
-    params((
+    params(SendQuery, (
         "traceparent" = Option<String>, Header, nullable = false,
         description = "A W3C Trace Context header, which nodes log along with the messages. An \
                        invalid value is ignored.",
@@ -73,20 +85,29 @@ use crate::response::{HandlerResult, encoded_json};
             description = "`inbox_full`: the recipient's inbox is full."),
     ),
 )]
-pub(super) async fn send(State(admin): AdminState, request: Request) -> HandlerResult {
+pub(super) async fn send(
+    State(admin): AdminState,
+    Query(query): Query<SendQuery>,
+    request: Request,
+) -> HandlerResult {
     check_content_type(request.headers())?;
     let trace = trace_context(request.headers());
     let body = admin.read_body(request.into_body()).await?;
     Ok(match parse(&body, admin.message_bytes_max)? {
         Submission::One(item) => {
-            let (id, receipt) = admin.send_one(item, trace).await;
+            let (id, receipt) = admin
+                .send_all(vec![item], false, trace)
+                .await
+                .swap_remove(0);
             let body = reply::encoded(&AnyReceipt::new(id.as_deref(), &receipt));
             let mut response = encoded_json(reply::status(&receipt), body);
             set_retry_after(&mut response, receipt.retry_after());
             response
         }
         Submission::Many(items) => {
-            encoded_json(200, reply::receipts(&admin.send_all(items, trace).await))
+            let is_ordered = query.ordered == Some(Flag(true));
+            let receipts = admin.send_all(items, is_ordered, trace).await;
+            encoded_json(200, reply::receipts(&receipts))
         }
     })
 }

@@ -16,7 +16,7 @@ use crate::model::{
 use crate::state::State;
 use crate::transaction::{Transaction, View};
 
-/// One sender's messages for a stream, in order.
+/// One send queue's messages for a stream, in order.
 #[derive(Debug)]
 pub struct Batch<'a> {
     pub stream: &'a StreamKey,

@@ -77,6 +77,7 @@ use ringpost_net::runtime::clock::Clock;
 use ringpost_net::runtime::log_throttle::LogThrottle;
 use ringpost_net::runtime::random;
 use ringpost_protocol::api::sessions::{GetNodeReport, ListRooms, SessionCommand};
+use ringpost_protocol::api::submission::Item;
 use ringpost_protocol::client::presence::ProfileFields;
 use ringpost_protocol::client::{
     self, Byline, Join, JoinRoom, Page, Qos, Receipt, Recipient, RequestId, SendRequest, Shared,
@@ -202,9 +203,19 @@ pub struct Router {
 
 /// Whose quota a backend's message counts toward.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Quota {
+pub(crate) enum Quota {
     Backends,
     Sender,
+}
+
+impl Quota {
+    pub(crate) fn of(item: &Item<'_>) -> Self {
+        if item.as_user {
+            Self::Sender
+        } else {
+            Self::Backends
+        }
+    }
 }
 
 impl Router {
@@ -680,7 +691,6 @@ impl Router {
             self.broadcast(self.transient_message(from, to, &send.id, meta, &send.body));
             return pending.settle(Receipt::Sent);
         };
-        let except = send.meta.session.filter(|_| !send.echo);
         if send.qos == Qos::AtMostOnce {
             let message = self.transient_message(from, send.to.clone(), &send.id, meta, &send.body);
             let sender = TransientSender {
@@ -689,7 +699,7 @@ impl Router {
                 path: Path::Local,
             };
             let envelope = Envelope {
-                except,
+                except: send.meta.session.filter(|_| !send.echo),
                 trace: trace.map(|context| {
                     Box::new(Traced {
                         context,
@@ -704,23 +714,63 @@ impl Router {
                 None,
             );
         }
+        if let Some(message) = self.backend_message(to, from, send, quota, pending) {
+            let queue = (to.clone(), Source::Backends(from.clone()));
+            self.send_stored(queue, [message], send.meta.condition, trace);
+        }
+    }
+
+    /// Queues a run. See
+    /// [`BackendService::send_run`](crate::service::BackendService::send_run).
+    pub(crate) fn send_run(
+        &self,
+        run: Vec<(&Item<'_>, PendingReceipt)>,
+        trace: Option<TraceContext>,
+    ) {
+        let Some(&(first, _)) = run.first() else {
+            return;
+        };
+        let to = first.send.to.key().expect("a run is stored");
+        let messages = run.into_iter().filter_map(|(item, pending)| {
+            self.backend_message(to, &item.from, &item.send, Quota::of(item), pending)
+        });
+        let messages: Vec<_> = messages.collect();
+        if !messages.is_empty() {
+            let queue = (to.clone(), Source::Backends(first.from.clone()));
+            let condition = first.send.meta.condition;
+            self.with_partition(self.partition_of(to), |shard, ctx| {
+                shard
+                    .sending
+                    .send_run(ctx, &queue, messages, condition, trace);
+            });
+        }
+    }
+
+    /// Prepares a backend's stored message for a send queue, or rejects it.
+    fn backend_message(
+        &self,
+        to: &StreamKey,
+        from: &UserId,
+        send: &SendRequest<'_>,
+        quota: Quota,
+        pending: PendingReceipt,
+    ) -> Option<(Sender, Message)> {
         if let Err(rejection) = check_not_anonymous_inbox(to) {
             let observation = Observation::default().with_send(from, send);
             self.observer
                 .rejected(&observation, rejection.code, &rejection.message);
-            return pending.settle(rejection.into());
+            pending.settle(rejection.into());
+            return None;
         }
-        let mut message = self.stored_message(from, send, Meta { except, ..meta });
+        let meta = Meta {
+            except: send.meta.session.filter(|_| !send.echo),
+            ..send.meta.view()
+        };
+        let mut message = self.stored_message(from, send, meta);
         if quota == Quota::Backends {
             message.set_from_backend();
         }
-        let messages = [(Sender::Backend(Box::new(pending)), message)];
-        self.send_stored(
-            (to.clone(), Source::Backends(from.clone())),
-            messages,
-            send.meta.condition,
-            trace,
-        );
+        Some((Sender::Backend(Box::new(pending)), message))
     }
 
     /// Records that a message was rejected by the rate limit. `session` is `None` for a backend.

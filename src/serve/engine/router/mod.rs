@@ -74,7 +74,7 @@ pub use self::archive_port::ArchivePort;
 pub(crate) use self::command_reply::CommandReply;
 pub use self::config::RouterConfig;
 pub use self::continuation::Continuation;
-pub use self::dispatch::Quota;
+pub(crate) use self::dispatch::Quota;
 pub use self::dispatch::{Router, TICK};
 pub use self::feed_reader::FeedReader;
 pub(crate) use self::hooks::{CommandSink, SessionControl};

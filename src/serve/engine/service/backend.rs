@@ -28,6 +28,7 @@ use ringpost_messaging::subsystem::Caller;
 use ringpost_protocol::api::sessions::{
     GetNodeReport, ListRooms, ListedRoom, NamePattern, NodeReport, SessionCommand,
 };
+use ringpost_protocol::api::submission::Item;
 use ringpost_protocol::api::user::{GetUser, IdempotencyKey, Removal, UserReport};
 use ringpost_protocol::client::presence::{Clients, LIST_BYTES_MAX};
 use ringpost_protocol::client::room::RosterPage;
@@ -140,20 +141,43 @@ impl BackendService {
         send: &SendRequest<'_>,
         trace: Option<TraceContext>,
     ) -> oneshot::Receiver<BackendReceipt> {
-        self.send_within(Quota::Backends, from, send, trace)
-    }
-
-    /// Like [`Self::send`], but the message counts toward `quota`.
-    pub fn send_within(
-        &self,
-        quota: Quota,
-        from: &UserId,
-        send: &SendRequest<'_>,
-        trace: Option<TraceContext>,
-    ) -> oneshot::Receiver<BackendReceipt> {
         let memory = Arc::clone(&self.capacity).try_acquire_many_owned(memory_cost(send));
         let read_at = Some(self.router.since_start());
-        self.send_with(memory.ok(), read_at, quota, from, send, trace)
+        self.send_with(memory.ok(), read_at, Quota::Backends, from, send, trace)
+    }
+
+    /// Like [`Self::send`] for each message of a *run*: if one fails and could be retried, the later
+    /// ones fail too. Each must be allowed to follow the first, by [`Item::may_follow`].
+    pub fn send_run(
+        &self,
+        run: &[Item<'_>],
+        trace: Option<TraceContext>,
+    ) -> Vec<oneshot::Receiver<BackendReceipt>> {
+        let costs = run.iter().map(|item| memory_cost(&item.send));
+        let total = costs.fold(0, u32::saturating_add);
+        let mut memory = Arc::clone(&self.capacity)
+            .try_acquire_many_owned(total)
+            .ok();
+        let read_at = Some(self.router.since_start());
+        if let [item] = run {
+            let quota = Quota::of(item);
+            return vec![self.send_with(memory, read_at, quota, &item.from, &item.send, trace)];
+        }
+        let mut admitted = Vec::new();
+        let receipts = run.iter().map(|item| {
+            let cost = memory_cost(&item.send) as usize;
+            let share = memory.as_mut().and_then(|memory| memory.split(cost));
+            let (pending, receipt) = self.pending(share, read_at, &item.from, &item.send);
+            match pending {
+                Some(pending) => admitted.push((item, pending)),
+                // No later message may overtake this one.
+                None => memory = None,
+            }
+            receipt
+        });
+        let receipts = receipts.collect();
+        self.router.send_run(admitted, trace);
+        receipts
     }
 
     /// Like [`Self::send`], but for the application that embeds this node.
@@ -198,8 +222,7 @@ impl BackendService {
         Ok(())
     }
 
-    /// Counts a message and sends it, unless it is stale, could not reserve `memory`, or comes too
-    /// late in a drain.
+    /// Sends a message, unless [`Self::pending`] rejects it.
     fn send_with(
         &self,
         memory: Option<OwnedSemaphorePermit>,
@@ -209,6 +232,23 @@ impl BackendService {
         send: &SendRequest<'_>,
         trace: Option<TraceContext>,
     ) -> oneshot::Receiver<BackendReceipt> {
+        let (pending, receipt) = self.pending(memory, read_at, from, send);
+        if let Some(pending) = pending {
+            self.router
+                .send_without_session(from, send, quota, trace, pending);
+        }
+        receipt
+    }
+
+    /// Counts a message, and returns both ends of its receipt. Rejects it instead if it is stale,
+    /// could not reserve `memory`, or comes too late in a drain.
+    fn pending(
+        &self,
+        memory: Option<OwnedSemaphorePermit>,
+        read_at: Option<Duration>,
+        from: &UserId,
+        send: &SendRequest<'_>,
+    ) -> (Option<PendingReceipt>, oneshot::Receiver<BackendReceipt>) {
         let counters = self.router.counters();
         counters.messages_of_backends.inc();
         counters.received_bytes.inc_by(send.body.len() as u64);
@@ -218,9 +258,7 @@ impl BackendService {
         if is_stale || self.check_writable().is_err() {
             let _ = sender.send(ErrorCode::Unreachable.into());
         } else if let Some(memory) = memory {
-            let pending = PendingReceipt::new(sender, memory, read_at);
-            self.router
-                .send_without_session(from, send, quota, trace, pending);
+            return (Some(PendingReceipt::new(sender, memory, read_at)), receipt);
         } else {
             self.router.record_rate_limited(from, None, send);
             let observation = Observation::default().with_send(from, send);
@@ -230,7 +268,7 @@ impl BackendService {
             // This cannot fail, because the receiver is still alive.
             let _ = sender.send(ErrorCode::RateLimited.into());
         }
-        receipt
+        (None, receipt)
     }
 
     /// Returns a user's sessions and inbox state, according to the user's owner.

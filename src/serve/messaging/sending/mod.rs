@@ -120,6 +120,20 @@ impl<S: Sender> Sending<S> {
             .push(queue, messages, condition, trace, ctx.deadline());
     }
 
+    /// Like [`Self::send`], but if a message fails and could be retried, the later ones fail too.
+    pub fn send_run(
+        &mut self,
+        ctx: &Context<'_>,
+        queue: &(StreamKey, Source),
+        messages: Vec<(S, Message)>,
+        condition: SendCondition,
+        trace: Option<TraceContext>,
+    ) {
+        let count = messages.len();
+        self.send(ctx, queue.clone(), messages, condition, trace);
+        self.queues.join_run(queue, count);
+    }
+
     /// Records that a message was rejected by the sender's rate limit. If it is part of an open
     /// message, later appends also fail until it is retried.
     ///

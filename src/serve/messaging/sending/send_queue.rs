@@ -17,6 +17,7 @@ mod gaps;
 mod source;
 
 use std::collections::VecDeque;
+use std::num::NonZeroU64;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -58,6 +59,12 @@ const ATTEMPT_BYTES: usize = 16 * 1024;
 /// would not be enough: that message could be a duplicate that the owner already has, even though
 /// the owner rejected the one before it. An append instead lists the parts that failed before it.
 /// See [`Gaps`].
+///
+/// # Runs
+///
+/// A *run* is a sequence of messages of which none may overtake an earlier one that the sender
+/// could retry. Its messages wait as parts do, so only one attempt is in flight, and the owner
+/// accepts nothing in it after such a rejection. The rest of the run then fails too.
 #[derive(Debug)]
 pub(crate) struct SendQueues<S> {
     by_key: Map<(StreamKey, Source), SendQueue<S>>,
@@ -98,6 +105,27 @@ pub struct Item<S> {
     /// Whether an attempt ended without a response, in which case an owner may have stored the
     /// message.
     may_be_stored: bool,
+    /// If the message is in a run, the sequence number of the run's last message.
+    run_end: Option<NonZeroU64>,
+}
+
+impl<S> Item<S> {
+    /// Returns whether the message waits for the outcomes of all earlier attempts.
+    fn is_strict(&self) -> bool {
+        self.run_end.is_some() || is_part(&self.message)
+    }
+
+    /// Returns the outcome to report when giving up on the message. Any but `Unknown` promises that
+    /// it was not stored.
+    fn failure(&self, reason: Outcome) -> Outcome {
+        if self.may_be_stored || self.in_flight > 0 {
+            Outcome::Unknown
+        } else if reason == Outcome::Unknown {
+            Outcome::Unreachable
+        } else {
+            reason
+        }
+    }
 }
 
 /// Identifies an attempt, so that its response can be matched to the queued messages.
@@ -168,10 +196,20 @@ impl<S: SenderHandle> SendQueues<S> {
                 number: send_queue.next_number,
                 in_flight: 0,
                 may_be_stored: false,
+                run_end: None,
             });
             send_queue.next_number += 1;
         }
         self.ready.push_back(key);
+    }
+
+    /// Makes a run of the last `count` messages of a queue, which must have just been pushed.
+    pub fn join_run(&mut self, key: &(StreamKey, Source), count: usize) {
+        if let Some(send_queue) = self.by_key.get_mut(key) {
+            for item in send_queue.items.iter_mut().rev().take(count) {
+                item.run_end = NonZeroU64::new(send_queue.next_number - 1);
+            }
+        }
     }
 
     /// Records that this node rejected a message without queuing it. `session` is `None` for a
@@ -229,8 +267,7 @@ impl<S: SenderHandle> SendQueues<S> {
                 let fits = !needs_new_attempt
                     && bytes < ATTEMPT_BYTES
                     && item.number == send_queue.last_sent + 1;
-                let must_wait =
-                    || is_part(&item.message) && (index > 0 || gap_before(item).is_some());
+                let must_wait = || item.is_strict() && (index > 0 || gap_before(item).is_some());
                 if !messages.is_empty() && (!fits || must_wait()) {
                     break;
                 }
@@ -278,6 +315,7 @@ impl<S: SenderHandle> SendQueues<S> {
         // If the queue has retried since this attempt, a success still counts but a rejection does
         // not.
         let is_current = attempt_id.attempt == send_queue.attempt;
+        let mut failed_runs = Vec::new();
         for (position, number) in attempt_id.numbers.clone().enumerate() {
             let outcome = match body {
                 ReplyBody::Appended { outcomes, .. } => outcomes.get(position).copied(),
@@ -323,14 +361,18 @@ impl<S: SenderHandle> SendQueues<S> {
                     let key = &attempt_id.send_queue;
                     self.gaps
                         .settle(now, key, Some(&item.sender), number, &item.message, outcome);
-                    settle(
-                        item,
-                        if is_ambiguous {
-                            Outcome::Unknown
-                        } else {
-                            outcome
-                        },
-                    );
+                    let outcome = if is_ambiguous {
+                        Outcome::Unknown
+                    } else {
+                        outcome
+                    };
+                    if let Some(end) = item.run_end
+                        && !matches!(outcome, Outcome::Done | Outcome::Repeated)
+                        && !outcome.is_permanent_rejection()
+                    {
+                        failed_runs.push((number, end.get(), outcome));
+                    }
+                    settle(item, outcome);
                 }
             } else if is_current
                 && outcome == Outcome::OutOfOrder
@@ -343,6 +385,18 @@ impl<S: SenderHandle> SendQueues<S> {
                 let since = *send_queue.rejected_since.get_or_insert(now);
                 let backoff = (now.saturating_sub(since) / 4).clamp(RETRY_MIN, RETRY_MAX);
                 send_queue.retry_at.get_or_insert(now + backoff);
+            }
+        }
+        for (failed, end, reason) in failed_runs {
+            let items = &mut send_queue.items;
+            let index_after = |number| items.partition_point(|item| item.number <= number);
+            let rest = index_after(failed)..index_after(end);
+            for item in items.drain(rest) {
+                let (key, outcome) = (&attempt_id.send_queue, item.failure(reason));
+                let sender = Some(&item.sender);
+                self.gaps
+                    .settle(now, key, sender, item.number, &item.message, outcome);
+                settle(item, outcome);
             }
         }
         if send_queue.items.is_empty() {
@@ -401,19 +455,14 @@ impl<S: SenderHandle> SendQueues<S> {
             {
                 return false;
             }
-            // Fail expired messages. `Unreachable` promises that a message was not stored, so we
-            // report `Unknown` if it may have been.
+            // Fail expired messages. Those of a run share a deadline.
             while send_queue
                 .items
                 .front()
                 .is_some_and(|item| item.deadline <= now)
                 && let Some(item) = send_queue.items.pop_front()
             {
-                let outcome = if item.may_be_stored || item.in_flight > 0 {
-                    Outcome::Unknown
-                } else {
-                    Outcome::Unreachable
-                };
+                let outcome = item.failure(Outcome::Unreachable);
                 self.gaps.settle(
                     now,
                     key,
@@ -466,14 +515,14 @@ impl<S: SenderHandle> SendQueues<S> {
 
 impl<S> SendQueue<S> {
     /// Returns the index of the next message to send, if any. After a rejection, only the first
-    /// message may be sent. A part of an open message can start an attempt only from the front of
-    /// the queue.
+    /// message may be sent. A part of an open message or of a run can start an attempt only from
+    /// the front of the queue.
     fn next_to_send(&self) -> Option<usize> {
         let index = self
             .items
             .partition_point(|item| item.number <= self.last_sent);
-        let message = &self.items.get(index)?.message;
-        let may_follow = || self.rejected_since.is_none() && !is_part(message);
+        let item = self.items.get(index)?;
+        let may_follow = || self.rejected_since.is_none() && !item.is_strict();
         (self.retry_at.is_none() && (index == 0 || may_follow())).then_some(index)
     }
 }

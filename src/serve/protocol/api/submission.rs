@@ -8,7 +8,7 @@ use serde_json::value::RawValue;
 
 use super::{BATCH_MESSAGES_MAX, Fault, bad};
 use crate::client::json::{BackendMessage, parse_backend_message};
-use crate::client::{self, Recipient, SendRequest, checked_user};
+use crate::client::{self, Qos, Recipient, SendRequest, checked_user};
 
 /// Maximum total size of the per-user copies that [`split`] makes. This is enough for a message at
 /// the default size limit addressed to 1,000 users.
@@ -42,6 +42,18 @@ pub struct Item<'a> {
     pub send: SendRequest<'a>,
     /// Whether the sender's permissions, moderation and quotas apply.
     pub as_user: bool,
+}
+
+impl Item<'_> {
+    /// Returns whether this message can join the run that starts with `first`, and so use its send
+    /// queue. The parts of an open message cannot, because their sender's queue tracks their gaps.
+    pub fn may_follow(&self, first: &Self) -> bool {
+        let (send, first_send) = (&self.send, &first.send);
+        (send.qos, first_send.qos) == (Qos::AtLeastOnce, Qos::AtLeastOnce)
+            && send.to == first_send.to
+            && send.meta.condition == first_send.meta.condition
+            && (self.from == first.from || !send.meta.kind.is_streaming())
+    }
 }
 
 /// A rejected message's ID, if it had a valid one, and the reason for the rejection.
@@ -198,7 +210,6 @@ mod tests {
     use ringpost_common::id::StreamKey;
 
     use super::*;
-    use crate::client::Qos;
 
     fn one(text: &str) -> Result<Item<'_>, Rejected> {
         match parse(text.as_bytes(), 1000) {

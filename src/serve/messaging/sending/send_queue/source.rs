@@ -6,7 +6,8 @@ use ringpost_common::id::{SessionId, UserId};
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Source {
     Session(SessionId),
-    /// All backend requests on this node that send on behalf of this user.
+    /// All backend requests on this node that send on behalf of this user. A run uses the queue
+    /// of its first message's sender.
     Backends(UserId),
 }
 

@@ -471,3 +471,72 @@ fn response_handling_scales_linearly_with_queue_length() {
     // ones.
     assert!(long < 10 * short, "{long:?} after {short:?}");
 }
+
+/// Queues a run whose messages fill more than one attempt, followed by an unrelated message.
+fn long_run() -> (SendQueues<char>, Attempt) {
+    let mut send_queues = SendQueues::default();
+    let queue = (inbox("b"), Source::Session(SessionId(1)));
+    let run = (0..1000).map(|number| ('s', message(&number.to_string())));
+    send_queues.push(queue.clone(), run, SendCondition::Always, None, at(1000));
+    send_queues.join_run(&queue, 1000);
+    let first = push(&mut send_queues, "other").unwrap();
+    assert!(sent(&mut send_queues).is_empty(), "one attempt at a time");
+    (send_queues, first)
+}
+
+/// Rejects the second message of an attempt, and gives each later one the outcome `later`.
+fn reject_second(
+    send_queues: &mut SendQueues<char>,
+    attempt: &Attempt,
+    rejection: Outcome,
+    later: Outcome,
+) -> Vec<Outcome> {
+    let mut outcomes = vec![Outcome::Done, rejection];
+    outcomes.resize(attempt.0.messages.len(), later);
+    let body = ReplyBody::Appended {
+        replicas: 2,
+        outcomes,
+        positions: Vec::new(),
+    };
+    let settled = settled(send_queues, at(0), &attempt.1, Outcome::Done, &body);
+    settled.into_iter().map(|(_, outcome)| outcome).collect()
+}
+
+#[test]
+fn a_retryable_failure_fails_the_rest_of_its_run_and_nothing_else() {
+    for rejection in [Outcome::InboxFull, Outcome::RateLimited] {
+        let (mut send_queues, first) = long_run();
+        let outcomes = reject_second(&mut send_queues, &first, rejection, Outcome::OutOfOrder);
+        assert_eq!(outcomes[0], Outcome::Done);
+        assert_eq!(outcomes[1..], [rejection; 999]);
+        assert_eq!(ids(&sent(&mut send_queues)), ["other"]);
+    }
+}
+
+#[test]
+fn a_run_continues_after_a_permanent_rejection_in_a_few_attempts() {
+    let (mut send_queues, first) = long_run();
+    let outcomes = reject_second(&mut send_queues, &first, Outcome::NotFound, Outcome::Done);
+    assert_eq!(outcomes.len(), first.0.messages.len());
+    let mut attempts = 1;
+    while let Some(attempt) = send_queues.next_attempt() {
+        complete(&mut send_queues, at(0), &attempt, Outcome::Done);
+        attempts += 1;
+    }
+    assert!(send_queues.is_empty() && attempts <= 10, "{attempts}");
+}
+
+#[test]
+fn the_rest_of_a_run_is_unknown_only_if_it_may_have_been_stored() {
+    let (mut send_queues, first) = long_run();
+    complete(&mut send_queues, at(0), &first, Outcome::Unknown);
+    let [retry] = &retried(&mut send_queues, at(100), false)[..] else {
+        panic!("expected one attempt");
+    };
+    let none = &ReplyBody::None;
+    let settled = settled(&mut send_queues, at(100), &retry.1, Outcome::NotFound, none);
+    let outcomes: Vec<_> = settled.into_iter().map(|(_, outcome)| outcome).collect();
+    let mut expected = vec![Outcome::Unknown; first.0.messages.len()];
+    expected.resize(1000, Outcome::Unreachable);
+    assert_eq!(outcomes, expected);
+}

@@ -1,9 +1,9 @@
 //! Sending to users via the HTTP API, and the resulting receipts.
 
-use ringpost_testkit::{Cluster, Signal, TIMEOUT, http, wait_until};
+use ringpost_testkit::{Cluster, Node, Signal, TIMEOUT, http, wait_until};
 use serde_json::{Value, json};
 
-use super::{call, message, send, session_at};
+use super::{call, look_up, message, send, session_at};
 
 #[test]
 fn every_node_accepts_messages_for_any_user() {
@@ -165,6 +165,81 @@ fn a_batch_preserves_message_and_receipt_order() {
     }
     let none = send(&cluster.nodes[0], &json!([]));
     assert_eq!(none, (200, json!([])));
+}
+
+/// Sends an ordered batch, and returns each message's error code or status.
+fn send_ordered(node: &Node, list: &[Value]) -> Vec<String> {
+    let body = json!(list).to_string();
+    let receipts = call(node, "POST", "/v1/send?ordered=true", &body).json();
+    let outcome = |receipt: &Value| {
+        let code = receipt["error"]["code"].as_str();
+        code.or(receipt["status"].as_str()).unwrap().to_owned()
+    };
+    receipts.as_array().unwrap().iter().map(outcome).collect()
+}
+
+#[test]
+fn nothing_overtakes_a_retryable_failure_in_an_ordered_batch() {
+    let cluster = Cluster::of(2, &["--max-inbox-bytes", "100000"]);
+    let bob = cluster.user_of(1, "bob");
+    // The second large message does not fit, but the small ones after it would.
+    let large = json!("x".repeat(60_000));
+    let mut list: Vec<_> = (0..8)
+        .map(|n| message(["shop", "desk"][n % 2], &bob, &n.to_string(), &json!(n)))
+        .collect();
+    list[0]["body"] = large.clone();
+    list[1] =
+        json!({"type": "delete", "from": "shop", "to": {"user": bob}, "id": "1", "target": "?"});
+    list[3]["body"] = large;
+    list[5]["to"] = json!({"user": "carol"});
+    list[6]["qos"] = json!(0);
+    let (ok, full) = ("accepted", "inbox_full");
+    let expected = [ok, "not_found", ok, full, full, ok, full, full];
+    for node in &cluster.nodes {
+        assert_eq!(send_ordered(node, &list), expected);
+    }
+
+    let mut session = session_at(&cluster, 1, &bob).0;
+    session.expect("message");
+    let last = session.expect("message");
+    assert_eq!(last["id"], "2");
+    session.ack(&last);
+    wait_until("the inbox is empty", || {
+        look_up(&cluster.nodes[1], &bob)["inbox"]["waiting"] == 0
+    });
+    assert_eq!(
+        send_ordered(&cluster.nodes[0], &list[3..]),
+        [ok, ok, ok, "sent", ok]
+    );
+    for id in ["3", "4"] {
+        assert_eq!(session.expect("message")["id"], id);
+    }
+}
+
+#[test]
+fn an_offline_user_or_a_users_rate_holds_back_nothing_in_an_ordered_batch() {
+    let cluster = Cluster::of(1, &["--message-rate", "1", "--message-burst", "2"]);
+    let part = |id: &str| json!({"type": "append", "target": "open", "id": id, "text": id});
+    let mut list = [
+        json!({"id": "open", "body": "", "open": true}),
+        part("a"),
+        part("b"),
+        json!({"id": "transient", "body": 1, "qos": 0}),
+        json!({"id": "last", "body": 1}),
+    ];
+    for (index, message) in list.iter_mut().enumerate() {
+        message["from"] = json!("ann");
+        message["to"] = json!({"user": "ann"});
+        message["as_user"] = json!(index < 3);
+    }
+    let expected = [
+        "accepted",
+        "accepted",
+        "rate_limited",
+        "offline",
+        "accepted",
+    ];
+    assert_eq!(send_ordered(&cluster.nodes[0], &list), expected);
 }
 
 #[test]
