@@ -30,7 +30,7 @@ export interface BackendOptions {
   apiKey?: string;
   /**
    * Overall timeout for a request, including retries. Keep it below `--dedupe-window`. Default:
-   * 30,000.
+   * 30,000. For a batch, it restarts whenever a message gets its final receipt.
    */
   timeoutMs?: number;
   /**

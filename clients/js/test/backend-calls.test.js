@@ -16,17 +16,22 @@ const message = (room, body, more) => ({ from: "shop", to: { room }, body, ...mo
 const failed = (code, more) => ({ status: "failed", error: { code, message: "no", retry: true, ...more } });
 
 /**
- * Returns an `intercept` hook that rejects the first message with `body` and forwards everything
- * else.
+ * Returns an `intercept` hook that rejects the first message with `body` as a node does, and
+ * forwards everything else. With `isOld`, it rejects `ordered`, like a node of 0.6.0.
  */
-function rejectOnce(body, code) {
+function rejectOnce(body, code, isOld = false) {
   let isArmed = true;
-  return async ({ json }, forward) => {
+  return async ({ json, url }, forward) => {
+    if (isOld && url.search) return Response.json(failed("bad_request", { retry: false }), { status: 400 });
     const index = isArmed ? json.findIndex((message) => message.body === body) : -1;
     if (index < 0) return forward();
     isArmed = false;
-    const receipts = await (await forward({ body: JSON.stringify(json.toSpliced(index, 1)) })).json();
-    return Response.json(receipts.toSpliced(index, 0, failed(code, { retry: code !== "too_large" })));
+    const retry = code !== "too_large";
+    const holdsBack = retry && url.searchParams.has("ordered");
+    const isRejected = ({ to }, at) => at === index || (holdsBack && at > index && to.room === json[index].to.room);
+    const others = json.filter((message, at) => !isRejected(message, at));
+    const receipts = await (await forward({ body: JSON.stringify(others) })).json();
+    return Response.json(json.map((message, at) => (isRejected(message, at) ? failed(code, { retry }) : receipts.shift())));
   };
 }
 
@@ -133,7 +138,7 @@ describe("the backend client", { skip: withoutCluster }, () => {
     assert.deepEqual(await bodiesIn(plain, "cleared"), ["new"]);
   });
 
-  it("retries only the failed message in a batch, honoring its delay and preserving order", async () => {
+  it("retries only the failed message in a batch, honoring its delay", async () => {
     const backend = backendWith({
       async intercept({ number, json }, forward) {
         if (number > 0) return forward();
@@ -143,43 +148,70 @@ describe("the backend client", { skip: withoutCluster }, () => {
     });
     const receipts = await backend.send([
       message("list", 1, { id: "a" }),
-      message("list", 2, { id: "b" }),
       { from: "shop", to: { users: ["ann", "", "cy"] }, id: "c", body: 3 },
     ]);
     const outcomes = receipts.map(({ id, status, error }) => `${id} ${error?.code ?? status}`);
-    assert.deepEqual(outcomes, ["a accepted", "b accepted", "c accepted", "c bad_request", "c accepted"]);
-    assert.deepEqual(await bodiesIn(plain, "list"), [1, 2]);
+    assert.deepEqual(outcomes, ["a accepted", "c accepted", "c bad_request", "c accepted"]);
     const [first, second] = backend.requests;
     assert.deepEqual(second.json.map(({ id }) => id), ["a"]);
     assert.ok(second.at - first.at >= 500);
   });
 
-  for (const rejected of [undefined, 0, 2]) {
-    it(`preserves per-recipient order in a multi-sender batch, retrying ${rejected ?? "nothing"}`, async () => {
-      const rooms = ["a", "b"].map((name) => `dialogue-${rejected}-${name}`);
+  it("sends 1,000 messages to one room in one request, and again if the response is lost", async () => {
+    await plain.addMember("thousand", "ann");
+    const backend = backendWith({ intercept: ({ number }, forward) => (number ? forward() : loseResponse(forward)) });
+    await backend.send(numbers(1000).map((body) => message("thousand", body, { from: body % 3 ? "shop" : "desk" })));
+    assert.deepEqual(await bodiesIn(plain, "thousand"), numbers(1000));
+    assert.ok(backend.requests.length <= 4, `${backend.requests.length} requests`);
+  });
+
+  it("splits a batch that is too large for one request", async () => {
+    const backend = backendWith();
+    const receipts = await backend.send(numbers(100).map(() => message("large", "é".repeat(25_000))));
+    assert.ok(receipts.every(({ status }) => status === "accepted"));
+    assert.deepEqual(backend.requests.map(({ json }) => json.length), [20, 20, 20, 20, 20]);
+  });
+
+  it("restarts the timeout of a batch as long as it advances", async () => {
+    const later = failed("rate_limited", { retry_after_ms: 300 });
+    const intercept = ({ json }) => Response.json(json.map((_, index) => (index ? later : { status: "accepted" })));
+    const receipts = await backendWith({ intercept, timeoutMs: 700 }).send(numbers(4).map((body) => message("r", body)));
+    assert.ok(receipts.every(({ status }) => status === "accepted"));
+  });
+
+  for (const [rejected, isOld, requests] of [[undefined, false, 1], [0, false, 2], [2, false, 2], [2, true, 7]]) {
+    const name = `retrying ${rejected ?? "nothing"}${isOld ? " on an older node" : ""}`;
+    it(`preserves per-recipient order in a multi-sender batch, ${name}`, async () => {
+      const rooms = ["a", "b"].map((room) => `${name}: ${room}`);
       const senders = ["carol", "carol", "agent", "carol", "agent"];
       const list = rooms.flatMap((room) => senders.map((from, body) => message(room, body, { from })));
-      const backend = backendWith({ intercept: rejectOnce(rejected, "rate_limited") });
+      const backend = backendWith({ intercept: rejectOnce(rejected, "rate_limited", isOld) });
       await backend.send(list);
       for (const room of rooms) assert.deepEqual(await bodiesIn(plain, room), numbers(5));
-      assert.equal(backend.requests.length, rejected === undefined ? 5 : 6, "recipients share requests");
+      assert.equal(backend.requests.length, requests);
     });
   }
 
   for (const [code, later, stored] of [["inbox_full", "inbox_full", [0]], ["too_large", "accepted", [0, 2, 3]]]) {
     it(`reports ${later} for the messages that follow a ${code} failure`, async () => {
-      const list = [...numbers(4).map((body) => message(code, body)), ...[4, 5, 6].map((body) => message("free", body))];
-      const receipts = await backendWith({ intercept: rejectOnce(1, code) }).send(list);
-      const outcomes = receipts.map(({ status, error }) => error?.code ?? status);
-      assert.deepEqual(outcomes, ["accepted", code, later, later, "accepted", "accepted", "accepted"]);
-      assert.deepEqual(await bodiesIn(plain, code), stored);
+      for (const isOld of [false, true]) {
+        const room = `${code} ${isOld}`;
+        const list = [...numbers(4).map((body) => message(room, body)), ...[4, 5, 6].map((body) => message("free", body))];
+        const receipts = await backendWith({ intercept: rejectOnce(1, code, isOld) }).send(list);
+        const outcomes = receipts.map(({ status, error }) => error?.code ?? status);
+        assert.deepEqual(outcomes, ["accepted", code, later, later, "accepted", "accepted", "accepted"]);
+        assert.deepEqual(await bodiesIn(plain, room), stored);
+      }
     });
   }
 
   it("reports each message as sent, unknown or unsent when a batch times out", async () => {
+    const accepted = () => Response.json([{ status: "accepted" }]);
     const overloaded = () => Response.json([failed("rate_limited", { retry_after_ms: 600_000 })]);
-    const intercept = ({ number }, forward) => [forward, () => loseResponse(forward), overloaded][number]();
-    const receipts = await backendWith({ intercept }).send(numbers(3).map((body) => message("late", body)));
+    const intercept = ({ number }, forward) => [accepted, () => loseResponse(forward), overloaded][number]();
+    // Each of these fills a request.
+    const list = numbers(3).map(() => message("late", "x".repeat(600_000)));
+    const receipts = await backendWith({ intercept }).send(list);
     const outcomes = receipts.map(({ status, error }) => error?.code ?? status);
     assert.deepEqual(outcomes, ["accepted", "unknown", "unreachable"]);
   });
@@ -192,7 +224,7 @@ describe("the backend client", { skip: withoutCluster }, () => {
 
   it("does not call a rejection definite if an earlier message of the batch may have arrived", async () => {
     const intercept = ({ number }, forward) => (number ? new Response("", { status: 413 }) : loseResponse(forward));
-    const batch = numbers(2).map((body) => message("transient", body, { qos: 0 }));
+    const batch = [message("transient", 0, { qos: 0 }), message("transient", 1)];
     await assert.rejects(backendWith({ intercept }).send(batch), { definite: false });
   });
 

@@ -25,7 +25,7 @@ describe("the backend client with several nodes", { skip: withoutCluster }, () =
       const others = cluster.nodes.filter((node) => node !== owner);
       const backend = backendOf(victim === "its node" ? [owner, ...others] : [...others, owner], {
         intercept({ json }, forward) {
-          if (json?.[0].body === 30) setImmediate(() => owner.process.kill(signal));
+          if (json?.[0].body === 0) setImmediate(() => owner.process.kill(signal));
           return forward();
         },
       });

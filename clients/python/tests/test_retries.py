@@ -76,7 +76,7 @@ def test_times_out_when_no_node_responds(connect: Connect) -> None:
             backend.send([{"from": "ann", "to": {"user": "bob"}, "body": 1}])
 
 
-def test_retries_only_the_failed_message_of_a_batch_in_order(connect: Connect, proxy: Proxy, room: str) -> None:
+def test_retries_only_the_failed_message_of_a_batch(connect: Connect, proxy: Proxy, room: str) -> None:
     def reject_first(request: httpx.Request) -> httpx.Response:
         first, *others = json.loads(request.content)
         headers = {"Authorization": request.headers["Authorization"]}
@@ -86,12 +86,12 @@ def test_retries_only_the_failed_message_of_a_batch_in_order(connect: Connect, p
 
     proxy.faults = [reject_first]
     backend, started_at = connect(proxy.url), time.monotonic()
-    rooms = {"a": room, "b": room, "c": f"{room}-2"}
+    rooms = {"a": room, "b": f"{room}-1", "c": f"{room}-2"}
     receipts = backend.send([{"from": "ann", "to": {"room": to}, "id": id, "body": id} for id, to in rooms.items()])
     assert time.monotonic() - started_at >= 0.4
     assert [(receipt["id"], receipt["status"]) for receipt in receipts] == [(id, "accepted") for id in "abc"]
     assert sorted(message["id"] for message in proxy.messages()) == ["a", "a", "b", "c"]
-    assert bodies(backend, room) == ["a", "b"]
+    assert bodies(backend, room) == ["a"]
 
 
 def test_mutation_waits_for_a_slow_but_healthy_node(connect: Connect, proxy: Proxy, node: Node, room: str) -> None:

@@ -73,20 +73,28 @@ export class Nodes {
 
   /**
    * Runs `attempt` until it succeeds, fails permanently or times out. `attempt` is passed a
-   * function that sends a request to the current node.
+   * function that sends a request to the current node, and one that restarts the timeout.
    * @template T
    * @param {CallOptions} options
-   * @param {(request: (call: Call) => Promise<any>) => Promise<T>} attempt
+   * @param {(request: (call: Call) => Promise<any>, renew: () => void) => Promise<T>} attempt
    */
   async withRetries({ signal, timeoutMs = this.#timeoutMs }, attempt) {
-    const deadline = performance.now() + Math.min(timeoutMs, TIMER_MS_MAX);
     const backoff = createBackoff(10, 50, 1000);
+    let deadline = 0;
+    const renew = () => {
+      deadline = performance.now() + Math.min(timeoutMs, TIMER_MS_MAX);
+      backoff.reset();
+    };
+    renew();
     let definite = true;
     for (;;) {
       signal?.throwIfAborted();
       const index = this.#current;
       try {
-        return await attempt((call) => this.#request(this.#urls[index], call, deadline, signal));
+        return await attempt(
+          (call) => this.#request(this.#urls[index], call, deadline, signal),
+          renew,
+        );
       } catch (error) {
         // Without this, callers that use a short `AbortSignal.timeout` would never leave a hung
         // node.

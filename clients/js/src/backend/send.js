@@ -7,16 +7,14 @@ import { isTransient } from "./nodes.js";
 /** @import { Nodes } from "./nodes.js" */
 
 const MESSAGES_MAX = 1000;
+/** A larger batch takes several requests. This is nginx's default limit, and below a node's. */
+const REQUEST_BYTES_MAX = 1024 * 1024;
+const utf8 = new TextEncoder();
 
 /** A message to a single recipient, and its outcome so far. */
 class Outgoing {
   /** @type {Receipt | RingpostError | undefined} */
   outcome;
-  /**
-   * The preceding message to the same recipient.
-   * @type {Outgoing | undefined}
-   */
-  previous;
   /** Whether every failed attempt is known to have had no effect. */
   #definite = true;
   #isStored;
@@ -26,6 +24,7 @@ class Outgoing {
   constructor(message) {
     this.id = message.id;
     this.json = JSON.stringify(message);
+    this.bytes = utf8.encode(this.json).length;
     const { user, room } = /** @type {any} */ (message.to) ?? {};
     this.recipient = JSON.stringify([user, room]);
     this.#isStored = message.qos !== 0;
@@ -55,18 +54,6 @@ class Outgoing {
       ...error,
       definite: this.#definite,
     });
-  }
-
-  /**
-   * Fails this message if its predecessor hit a full inbox, so that the caller can retry both in
-   * order.
-   */
-  holdBackIfBlocked() {
-    const blocker = this.previous?.outcome;
-    if (blocker instanceof RingpostError && blocker.code === "inbox_full") {
-      const message = "not sent, because an earlier message to this recipient must be retried";
-      this.fail(errorFromWire({ code: blocker.code, message, retry: true }));
-    }
   }
 
   /** @returns {Receipt | FailedReceipt} */
@@ -106,9 +93,9 @@ export async function send(nodes, messages, options = {}) {
     throw new RingpostError("too_large", `a batch is limited to ${MESSAGES_MAX} messages`);
   }
   try {
-    for (const round of rounds(all)) {
-      for (const message of round) message.holdBackIfBlocked();
-      await nodes.withRetries(options, (request) => attempt(request, round, options));
+    const batch = new Batch(all, options);
+    while (all.some(({ isDue }) => isDue)) {
+      await nodes.withRetries(options, (request, renew) => batch.attempt(request, renew));
     }
   } catch (error) {
     // After a partial success, return the receipts so that the caller can tell which were accepted.
@@ -137,65 +124,90 @@ function recipientsOf(/** @type {{to: any}} */ { to }) {
     : undefined;
 }
 
-/**
- * Splits messages into rounds of at most one message per recipient, regardless of sender. If a
- * request contained two, the node might reject the first and accept the second, and no retry could
- * restore their order.
- * @param {Outgoing[]} all
- */
-function rounds(all) {
-  /** @type {Outgoing[][]} */
-  const rounds = [];
-  /** @type {Map<string, Outgoing[]>} */
-  const queues = new Map();
-  for (const message of all) {
-    const queue = queues.get(message.recipient) ?? [];
-    queues.set(message.recipient, queue);
-    message.previous = queue.at(-1);
-    (rounds[queue.length] ??= []).push(message);
-    queue.push(message);
-  }
-  return rounds;
-}
+/** Chooses the messages for each request, and records their outcomes. */
+class Batch {
+  #all;
+  #traceparent;
+  /** Nodes up to 0.6.0 reject `ordered`, and then get one message per recipient at a time. */
+  #canOrder = true;
 
-/**
- * Sends the messages that are due. Throws if the request fails, or if some need another attempt.
- * @param {(call: import("./nodes.js").Call) => Promise<any>} request
- * @param {Outgoing[]} round
- * @param {SendOptions} options
- */
-async function attempt(request, round, { traceparent }) {
-  const due = round.filter(({ isDue }) => isDue);
-  if (due.length === 0) return;
-  const body = `[${due.map(({ json }) => json).join(",")}]`;
-  const receipts = await request({
-    method: "POST",
-    path: "/v1/send",
-    headers: { traceparent },
-    body,
-  }).catch((error) => {
-    for (const message of due) message.fail(error);
-    throw error;
-  });
-  for (const [index, message] of due.entries()) {
-    const receipt = receipts?.[index];
-    if (receipt?.status && receipt.status !== "failed") {
-      message.outcome = receipt;
-    } else {
-      message.fail(
-        errorFromWire(receipt?.error ?? { message: "the response contains no receipt" }),
-      );
-    }
+  /**
+   * @param {Outgoing[]} all
+   * @param {SendOptions} options
+   */
+  constructor(all, { traceparent }) {
+    this.#all = all;
+    this.#traceparent = traceparent;
   }
-  const errors = due.flatMap(({ isDue, outcome }) =>
-    isDue && outcome instanceof RingpostError ? [outcome] : [],
-  );
-  if (errors.length === 0) return;
-  const retryAfterMs = Math.max(...errors.map((error) => error.retryAfterMs ?? 0)) || undefined;
-  const definite = errors.every((error) => error.definite);
-  throw new RingpostError(errors[0].code, errors[0].message, {
-    retry: true,
-    retryAfterMs,
-    definite,
-  });
+
+  /**
+   * Sends the first messages that are due. Throws if the request fails, or if some of them need
+   * another attempt.
+   * @param {(call: import("./nodes.js").Call) => Promise<any>} request
+   * @param {() => void} renew restarts the timeout
+   */
+  async attempt(request, renew) {
+    const { due, isOrdered } = this.#next();
+    if (due.length === 0) return;
+    let receipts;
+    try {
+      receipts = await request({
+        method: "POST",
+        path: isOrdered ? "/v1/send?ordered=true" : "/v1/send",
+        headers: { traceparent: this.#traceparent },
+        body: `[${due.map(({ json }) => json).join(",")}]`,
+      });
+    } catch (/** @type {any} */ error) {
+      if (isOrdered && error.code === "bad_request") return void (this.#canOrder = false);
+      for (const message of due) message.fail(error);
+      throw error;
+    }
+    for (const [index, message] of due.entries()) {
+      const receipt = receipts?.[index];
+      if (receipt?.status && receipt.status !== "failed") {
+        message.outcome = receipt;
+      } else {
+        message.fail(
+          errorFromWire(receipt?.error ?? { message: "the response contains no receipt" }),
+        );
+      }
+    }
+    const errors = due.flatMap(({ isDue, outcome }) =>
+      isDue && outcome instanceof RingpostError ? [outcome] : [],
+    );
+    if (errors.length === 0) return;
+    if (errors.length < due.length) renew();
+    const retryAfterMs = Math.max(...errors.map((error) => error.retryAfterMs ?? 0)) || undefined;
+    const definite = errors.every((error) => error.definite);
+    throw new RingpostError(errors[0].code, errors[0].message, {
+      retry: true,
+      retryAfterMs,
+      definite,
+    });
+  }
+
+  /**
+   * Returns the messages for the next request, and whether a recipient has several. Fails those
+   * that follow a full inbox, so that the caller can retry them in order.
+   */
+  #next() {
+    const due = [];
+    const [recipients, full] = [new Set(), new Set()];
+    let bytes = 1;
+    for (const message of this.#all) {
+      const { recipient, outcome, isDue } = message;
+      if (outcome instanceof RingpostError && outcome.code === "inbox_full") full.add(recipient);
+      if (!isDue) continue;
+      if (full.has(recipient)) {
+        const text = "not sent, because an earlier message to this recipient must be retried";
+        message.fail(errorFromWire({ code: "inbox_full", message: text, retry: true }));
+      } else if (this.#canOrder || !recipients.has(recipient)) {
+        bytes += message.bytes + 1;
+        if (bytes > REQUEST_BYTES_MAX && due.length > 0) break;
+        due.push(message);
+        recipients.add(recipient);
+      }
+    }
+    return { due, isOrdered: recipients.size < due.length };
+  }
 }

@@ -3,7 +3,7 @@
 import random
 import time
 import uuid
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, cast
 
@@ -21,6 +21,8 @@ BACKOFF_MAX_S = 1.0
 ATTEMPT_MIN_S = 0.1
 # Matches the node's limit for one request.
 MESSAGES_MAX = 1000
+# A larger batch takes several requests. This is nginx's default limit, and below a node's.
+REQUEST_BYTES_MAX = 1024 * 1024
 HELD_BACK = "not sent, because an earlier message to this recipient must be retried"
 
 # Avoid the global generator: workers share its state if they are forked from C or use the same
@@ -62,11 +64,9 @@ class Outgoing:
     def __post_init__(self) -> None:
         # Encode now, so that an invalid message raises before any other of its batch is sent.
         self.json = encode(self.message)
-
-    def recipient(self) -> bytes:
-        """Returns a key for the recipient that does not depend on Python types, such as enums."""
+        # This key does not depend on Python types, such as enums.
         to = self.message["to"]
-        return encode([to.get("user"), to.get("room")] if isinstance(to, Mapping) else to)
+        self.recipient = encode([to.get("user"), to.get("room")] if isinstance(to, Mapping) else to)
 
     def record(self, receipt: Receipt | FailedReceipt) -> None:
         if receipt["status"] == "failed":
@@ -122,21 +122,25 @@ def expand(messages: Iterable[Mapping[str, Any]]) -> list[Outgoing]:
     return outgoing
 
 
-def rounds(outgoing: list[Outgoing]) -> Iterator[list[Outgoing]]:
-    """Yields the batch for each request, until every message is settled.
+def next_batch(outgoing: list[Outgoing], can_order: bool) -> list[Outgoing]:
+    """Returns the messages for the next request: the first unsettled ones that fit.
 
-    A batch contains at most one message per recipient, regardless of the sender. Given two, a node
+    Unless the node `can_order` them, it takes at most one per recipient. Given two, such a node
     might reject the first and accept the second, and no retry could restore their order.
     """
-    queues: dict[bytes, list[Outgoing]] = {}
+    batch: list[Outgoing] = []
+    recipients, full, size = set(), set(), 1
     for entry in outgoing:
-        queues.setdefault(entry.recipient(), []).append(entry)
-    while batch := [queue[0] for queue in queues.values() if queue]:
-        yield batch
-        for queue in queues.values():
-            if queue and queue[0].is_settled:
-                result = queue.pop(0).result
-                if isinstance(result, RingpostError) and result.code == "inbox_full":
-                    # The caller may retry this message, so the later ones must not overtake it.
-                    while queue:
-                        queue.pop().fail(RingpostError(result.code, HELD_BACK, retry=True))
+        if entry.is_settled:
+            if isinstance(entry.result, RingpostError) and entry.result.code == "inbox_full":
+                full.add(entry.recipient)
+        elif entry.recipient in full:
+            # The caller may retry the earlier message, so this one must not overtake it.
+            entry.fail(RingpostError("inbox_full", HELD_BACK, retry=True))
+        elif can_order or entry.recipient not in recipients:
+            size += len(entry.json) + 1
+            if size > REQUEST_BYTES_MAX and batch:
+                break
+            batch.append(entry)
+            recipients.add(entry.recipient)
+    return batch
