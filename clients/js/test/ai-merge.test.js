@@ -165,3 +165,19 @@ describe("a message that no longer yields a turn", () => {
     test(name, () => assert.equal(isDeleted(stored("x2"), words(loaded).map(stored)), expected));
   }
 });
+
+describe("a long chat", () => {
+  const COUNT = 1000;
+  /** Asserts that `work` reads the messages' IDs only a few times each. */
+  function assertLinear(work) {
+    let reads = 0;
+    const counted = (id) => Object.defineProperty(message(id), "id", { get: () => ((reads += 1), id) });
+    const all = Array.from({ length: COUNT }, (_, index) => counted(`u${index}`));
+    const entries = (status) => all.map((it, index) => entry(it, { parentId: index ? `u${index - 1}` : null, status }));
+    assert.equal(work(all, entries).length, COUNT);
+    assert.ok(reads <= 20 * COUNT, `${reads} reads`);
+  }
+
+  test("loads in linear time", () => assertLinear((_, entries) => merge([], update(entries("new"), { isFirst: true }))));
+  test("updates in linear time", () => assertLinear((all, entries) => merge(all, update(entries("same"), {}))));
+});

@@ -41,29 +41,33 @@ export function merge(messages, update) {
  * @param {Update} update
  */
 function updateShared(messages, update) {
-  const entries = new Map(update.entries.map((entry) => [entry.message.id, entry]));
+  const { entries } = update;
+  const positions = new Map(entries.map(({ message }, position) => [message.id, position]));
+  const lastSame = entries.findLastIndex(({ status }) => status === "same");
   return messages.map((ofPage) => {
-    const entry = entries.get(ofPage.id);
-    return entry && supersedes(entry, ofPage, update) ? combine(ofPage, entry.message) : ofPage;
+    const position = positions.get(ofPage.id);
+    if (position === undefined || !supersedes(position, lastSame, ofPage, update)) return ofPage;
+    return combine(ofPage, entries[position].message);
   });
 }
 
 /**
  * Returns whether the room's version of a message replaces the page's.
- * @param {Entry} entry
+ * @param {number} position of the message's entry
+ * @param {number} lastSame the position of the last unchanged entry
  * @param {UIMessage} ofPage
  * @param {Update} update
  */
-function supersedes({ message, status }, ofPage, { entries, follows, isFirst }) {
+function supersedes(position, lastSame, ofPage, { entries, follows, isFirst }) {
+  const { message, status } = entries[position];
   if (status === "same" || status === "received") return false;
   // An edit from elsewhere may have removed parts on purpose.
   const mayBeEdit = message.role === "user" && (status === "changed" || (follows && !isFirst));
   if (!mayBeEdit && isAbridged(message, ofPage)) return false;
-  const later = entries.slice(entries.findIndex((entry) => entry.message === message) + 1);
-  const isFromOlderPage = status === "new" && later.some((entry) => entry.status === "same");
+  const isFromOlderPage = status === "new" && position < lastSame;
   if (!isFirst && !isFromOlderPage) return true;
   // The app's history is newer than the room's, except for a prompt and response in progress.
-  const isInProgress = isFirst && follows && later.length < 2;
+  const isInProgress = isFirst && follows && position >= entries.length - 2;
   return isInProgress || message.parts.length > ofPage.parts.length;
 }
 
@@ -143,13 +147,28 @@ function combine(ofPage, ofRoom) {
  */
 function addMissing(messages, { entries, follows, isFirst }) {
   const list = [...messages];
-  const indexOf = (/** @type {unknown} */ id) => list.findIndex((message) => message.id === id);
+  /** @type {Set<unknown>} */
+  const listed = new Set(list.map(({ id }) => id));
+  /** For each entry, the first later one that the page has. @type {(Entry | undefined)[]} */
+  const nextShared = Array(entries.length);
+  for (let position = entries.length - 1; position > 0; position -= 1) {
+    const entry = entries[position];
+    nextShared[position - 1] = listed.has(entry.message.id) ? entry : nextShared[position];
+  }
   /** @type {Set<unknown>} The turns of a branch that the app has left. */
   const left = new Set();
   /** @type {Set<unknown>} */
   const added = new Set();
   /** The index of the last turn that was found or added. */
   let previous = -1;
+  /** Searches from `previous` first, because both lists are mostly in the same order. */
+  const indexOf = (/** @type {unknown} */ id) => {
+    if (!listed.has(id)) return -1;
+    for (let index = Math.max(previous, 0); index < list.length; index += 1) {
+      if (list[index].id === id) return index;
+    }
+    return list.findLastIndex((message) => message.id === id);
+  };
   for (const [position, { message, parentId, isOwn, status }] of entries.entries()) {
     const index = indexOf(message.id);
     if (index >= 0) {
@@ -158,14 +177,16 @@ function addMissing(messages, { entries, follows, isFirst }) {
     }
     const parent = indexOf(parentId);
     const after = Math.max(previous, parent);
-    const next = entries.slice(position + 1).find((entry) => indexOf(entry.message.id) >= 0);
+    const next = nextShared[position];
     // The page has a different message in this turn's place. Another user's turn is never a branch.
     const isFork = isOwn && parent === after && parent + 1 < list.length && !added.has(parentId);
 
     if (follows) {
       // Switch branches. On the first load, a turn without a parent keeps the app's history.
       const isPlaced = parent >= 0 || (parentId === null && !isFirst);
-      if (isFork && isPlaced && !next) list.length = parent + 1;
+      if (isFork && isPlaced && !next) {
+        for (const { id } of list.splice(parent + 1)) listed.delete(id);
+      }
     } else if (status !== "new") {
       // The app has removed this turn.
       left.add(message.id);
@@ -178,6 +199,7 @@ function addMissing(messages, { entries, follows, isFirst }) {
     if (!next) previous = list.length;
     else previous = after >= 0 ? after + 1 : indexOf(next.message.id);
     list.splice(previous, 0, message);
+    listed.add(message.id);
     added.add(message.id);
   }
   return list;

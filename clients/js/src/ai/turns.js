@@ -132,7 +132,7 @@ class Tree {
     // An edit from a page that has not loaded the whole chat may lack its parent.
     if (turn.parentId === null) turn.parentId = this.turns.get(turn.id)?.parent?.id ?? null;
     const branch = this.#branchFor(turn, base);
-    const earlier = branch.find(({ id }) => id === turn.id);
+    const earlier = this.turns.has(turn.id) && branch.findLast(({ id }) => id === turn.id);
     if (earlier) {
       Object.assign(earlier, { ...turn, parent: earlier.parent, parentId: earlier.parentId });
       this.turns.set(turn.id, earlier);
@@ -159,7 +159,7 @@ class Tree {
     if (!turn?.header || turn.owner !== header.askedBy) return;
     Object.assign(turn, { header, last: stored });
     turn.segments.push({ stored, decisions });
-    if (!this.path.includes(turn)) this.path = this.#checkOut(turn, header.askedBy);
+    if (this.path.lastIndexOf(turn) < 0) this.path = this.#checkOut(turn, header.askedBy);
   }
 
   /**
