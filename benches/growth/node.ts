@@ -91,7 +91,7 @@ export class Node implements AsyncDisposable {
 
   /** Waits until the archive has everything, so that the next operation does not pay for it. */
   async archived(): Promise<void> {
-    await until(async () => /^ringpost_archive_backlog_events\S* 0$/m.test(await this.api.metrics()), 100);
+    await until(async () => /^ringpost_feed_bytes 0$/m.test(await this.api.metrics()), 100);
     await this.quiet();
   }
 

@@ -37,7 +37,7 @@ const users = (count: number): string[] => times(count, (n) => `u${n}`);
 const at = ({ epoch, offset }: Position): string => `${epoch}:${offset}`;
 const member = (room: string, user: string): object => ({ type: "member", room, user, read: 0 });
 const line = (room: string, from: string, n: number): object => ({ type: "message", room, from, id: `m${n}`, ts: 1.7e12 + n, body: TEXT });
-const message = (to: Message["to"], more?: Partial<Message>): Message => ({ from: "shop", to, body: TEXT, ...more });
+const message = <To extends Message["to"]>(to: To, more?: Partial<Message>): Message<To> => ({ from: "shop", body: TEXT, ...more, to });
 
 /** Sends through the API, a thousand at a time, and checks the receipts. */
 async function send(api: Backend, messages: Message[]): Promise<void> {
