@@ -156,6 +156,10 @@ history *parts:
 operations *scenarios:
     cargo bench --locked --profile checked --bench operations -- {{scenarios}}
 
+# Measures how each operation's cost grows with its data. Names select operations: `chats http`.
+growth *options:
+    benches/growth/run {{options}}
+
 # Tests the load generator behind `compare` and `scaling`.
 peerbench:
     .ci/run optimized peerbench

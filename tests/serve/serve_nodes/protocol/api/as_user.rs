@@ -5,6 +5,7 @@ use ringpost_testkit::issuer::{Issuer, KeyFile};
 use ringpost_testkit::{Cluster, Node, TIMEOUT, backend, wait_until};
 use serde_json::{Value, json};
 
+use super::sending::send_ordered;
 use super::{call, message, send};
 
 const RULES: &str = r#"
@@ -191,6 +192,29 @@ fn a_moderated_room_accepts_nothing_from_a_user_while_the_moderator_is_down() {
     ] {
         assert_eq!(outcome(&send(node, &request).1), expected, "{request}");
     }
+}
+
+#[test]
+fn a_slow_ordered_batch_returns_its_rest_unsent() {
+    let moderator = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("http://{}/access", moderator.local_addr().unwrap());
+    let reserved = Cluster::reserve(1);
+    let secret = reserved.directory.join("secret").display().to_string();
+    std::fs::write(&secret, "whsec_SecretOfTheTestedBackend").expect("the file is writable");
+    let reserved = reserved
+        .with(&["--access-url", &url, "--access-timeout", "1200ms"])
+        .with(&["--webhook-secret-file", &secret]);
+    let (cluster, _keys) = start(reserved, "[[room]]\nname = 'team'\ncheck = 'backend'\n");
+    let node = &cluster.nodes[0];
+    add(node, "team", "ann", &json!({}));
+    let list = [
+        as_user(to_room("ann", "team", "slow")),
+        to_room("shop", "team", "held"),
+        to_room("shop", "other", "late"),
+    ];
+    let expected = ["unreachable", "unreachable", "rate_limited"];
+    assert_eq!(send_ordered(node, &list), expected);
+    assert_eq!(send_ordered(node, &list[1..]), ["accepted"; 2]);
 }
 
 #[test]

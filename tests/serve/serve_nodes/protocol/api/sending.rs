@@ -168,7 +168,7 @@ fn a_batch_preserves_message_and_receipt_order() {
 }
 
 /// Sends an ordered batch, and returns each message's error code or status.
-fn send_ordered(node: &Node, list: &[Value]) -> Vec<String> {
+pub(super) fn send_ordered(node: &Node, list: &[Value]) -> Vec<String> {
     let body = json!(list).to_string();
     let receipts = call(node, "POST", "/v1/send?ordered=true", &body).json();
     let outcome = |receipt: &Value| {
@@ -201,10 +201,10 @@ fn nothing_overtakes_a_retryable_failure_in_an_ordered_batch() {
 
     let mut session = session_at(&cluster, 1, &bob).0;
     session.expect("message");
-    let last = session.expect("message");
-    assert_eq!(last["id"], "2");
-    session.ack(&last);
-    wait_until("the inbox is empty", || {
+    let newest = session.expect("message");
+    assert_eq!(newest["id"], "2");
+    session.ack(&newest);
+    wait_until(TIMEOUT, "the inbox is empty", || {
         look_up(&cluster.nodes[1], &bob)["inbox"]["waiting"] == 0
     });
     assert_eq!(
