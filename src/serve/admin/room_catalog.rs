@@ -77,20 +77,29 @@ pub(crate) async fn list_rooms_by_name(
 /// Returns a node's first rooms in a range, or `None` if the node does not respond.
 async fn rooms_on(inspector: &Inspector, node: &NodeId, range: &RoomRange) -> Option<RoomsInRange> {
     let mut all = RoomsInRange::default();
+    let mut rest = range.clone();
     for part in 0..=u8::MAX {
-        let range = range.clone();
-        let limit = range.limit.into();
+        let range = rest.clone();
         let inspection = Inspection::RoomsByName { range, part };
         let found: RoomsInRange = inspector.query_node(node, inspection).await?;
         all.partitions.extend(found.partitions);
-        all.rooms.extend(found.rooms);
-        all.rooms.sort_by(|one, next| one.room.cmp(&next.room));
-        all.rooms.truncate(limit);
+        keep_first(&mut all.rooms, found.rooms, &mut rest);
         if !found.more {
             return Some(all);
         }
     }
     None
+}
+
+/// Merges `found` into the first rooms of a range. Once there are enough, it narrows the range to
+/// the rooms that could still displace one.
+fn keep_first(rooms: &mut Vec<RoomSummary>, found: Vec<RoomSummary>, range: &mut RoomRange) {
+    rooms.extend(found);
+    rooms.sort_by(|one, next| one.room.cmp(&next.room));
+    rooms.truncate(range.limit.into());
+    if rooms.len() == usize::from(range.limit) {
+        range.before = rooms.last().and_then(|last| RoomName::new(&last.room).ok());
+    }
 }
 
 /// Returns the archive's first conversations in a range. It may return more than the limit.
@@ -142,6 +151,30 @@ fn passive_summary(room: &RoomName, owner: String) -> RoomSummary {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_page_summarizes_a_few_times_its_size_from_all_shards() {
+        let name = |number: usize| RoomName::new(&format!("{number:05}")).unwrap();
+        let mut range = RoomRange {
+            prefix: String::new(),
+            after: None,
+            before: None,
+            limit: 100,
+        };
+        let (mut page, mut summarized) = (Vec::new(), 0);
+        for shard in 0..64 {
+            let names = (shard..20_000).step_by(64).map(name);
+            let names = names.filter(|room| range.contains(room)).take(100);
+            let found: Vec<_> = names
+                .map(|it| passive_summary(&it, String::new()))
+                .collect();
+            summarized += found.len();
+            keep_first(&mut page, found, &mut range);
+        }
+        let expected = (0..100).map(|number| name(number).to_string());
+        assert!(page.into_iter().map(|it| it.room).eq(expected));
+        assert!(summarized <= 600, "{summarized}");
+    }
 
     #[test]
     fn a_prefix_search_starts_just_before_the_prefix() {

@@ -93,6 +93,7 @@ pub(super) async fn list_rooms(
         let range = RoomRange {
             prefix,
             after,
+            before: None,
             limit,
         };
         let archive = admin.archive.as_deref();

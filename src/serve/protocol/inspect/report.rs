@@ -134,12 +134,15 @@ pub struct RoomState {
     pub last_at: Option<u64>,
 }
 
-/// Selects the first rooms in name order that match both `prefix` and `after`.
+/// Selects the first rooms in name order that match `prefix`, `after` and `before`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RoomRange {
     pub prefix: String,
     /// The last room on the previous page.
     pub after: Option<RoomName>,
+    /// Set once `limit` rooms up to this one are known, so that no later ones are summarized.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub before: Option<RoomName>,
     /// The maximum number of rooms.
     pub limit: u16,
 }
@@ -147,7 +150,9 @@ pub struct RoomRange {
 impl RoomRange {
     /// Returns whether a room matches, regardless of the limit.
     pub fn contains(&self, room: &RoomName) -> bool {
-        room.as_str().starts_with(&self.prefix) && Some(room) > self.after.as_ref()
+        room.as_str().starts_with(&self.prefix)
+            && Some(room) > self.after.as_ref()
+            && self.before.as_ref().is_none_or(|before| room < before)
     }
 }
 

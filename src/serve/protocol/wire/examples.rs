@@ -294,6 +294,7 @@ fn inspections() -> [Inspection; 8] {
             range: RoomRange {
                 prefix: "lob".to_owned(),
                 after: RoomName::new("lobby").ok(),
+                before: None,
                 limit: 300,
             },
             part: 1,
