@@ -571,6 +571,10 @@ MessageToUsers = TypedDict(
 )
 
 
+class SendParametersQuery(TypedDict):
+    ordered: NotRequired[bool]
+
+
 SendResponse: TypeAlias = Receipt | list[Receipt | FailedReceipt]
 
 

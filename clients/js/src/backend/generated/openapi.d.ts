@@ -1445,7 +1445,10 @@ export type $defs = Record<string, never>;
 export interface operations {
     send: {
         parameters: {
-            query?: never;
+            query?: {
+                /** @description Keep an array in order for each recipient, across senders and retries: if a message must be retried, the later ones to its recipient fail too. Resend the failed messages in order. */
+                ordered?: boolean;
+            };
             header?: {
                 /** @description A W3C Trace Context header, which nodes log along with the messages. An invalid value is ignored. */
                 traceparent?: string;

@@ -38,7 +38,7 @@ class Backend:
             fails, and then to the next.
         api_key: A key from `--api-keys-file`, or the contents of such a file, whose first key is used.
         timeout_s: Total time allowed for a call, including retries. Keep it below
-            `--dedupe-window`.
+            `--dedupe-window`. For a batch, it restarts whenever a message gets its final receipt.
         attempt_timeout_s: How long to wait for an unresponsive node before failing over. Must be at
             least 3.
         http: A function that creates an httpx client, for example to trust a private CA. It is

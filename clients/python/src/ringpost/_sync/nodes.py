@@ -10,7 +10,7 @@ import httpx
 
 from .._error import RingpostError
 from .._http import Call, parse_receipts, response_error, transport_error
-from .._retries import RETRYABLE_CODES, Deadline, Outgoing, errors_of, rounds
+from .._retries import RETRYABLE_CODES, Deadline, Outgoing, errors_of, next_batch
 from .._secrets import secrets_of
 from .._threads import Background, Local, sleep
 from .pool import Pool, default_http
@@ -70,11 +70,15 @@ class Nodes:
             sleep(backoff_s)
 
     def send(self, outgoing: list[Outgoing], timeout_s: float, traceparent: str | None) -> None:
-        """Sends the messages and records each result. Raises if no node returned receipts."""
-        deadline, has_receipts = Deadline(timeout_s), False
-        for batch in rounds(outgoing):
+        """Sends the messages and records each result. Raises if no node returned receipts.
+
+        The timeout restarts whenever a receipt settles a message.
+        """
+        deadline, has_receipts, can_order = Deadline(timeout_s), False, True
+        while batch := next_batch(outgoing, can_order):
+            is_ordered = len({entry.recipient for entry in batch}) < len(batch)
             content = b"[" + b",".join(entry.json for entry in batch) + b"]"
-            call = Call("POST", "/v1/send", headers={"traceparent": traceparent}, content=content)
+            call = Call("POST", "/v1/send", {"ordered": is_ordered or None}, {"traceparent": traceparent}, content)
             try:
                 with self._slot(deadline) as node:
                     receipts = parse_receipts(self._attempt(node, call, deadline), len(batch))
@@ -82,7 +86,13 @@ class Nodes:
                         entry.record(receipt)
                     self._fail_over(node, *errors_of(batch))
                 has_receipts = True
+                if any(entry.is_settled for entry in batch):
+                    deadline = Deadline(timeout_s)
             except RingpostError as error:
+                # Nodes up to 0.6.0 reject `ordered`.
+                if is_ordered and error.code == "bad_request":
+                    can_order = False
+                    continue
                 for entry in batch:
                     entry.fail(copy.copy(error))
                 if not error.retry:
