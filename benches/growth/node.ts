@@ -37,8 +37,16 @@ export async function until(condition: () => unknown, intervalMs = 10): Promise<
   }
 }
 
+const DIRECTORY = mkdtempSync(join(tmpdir(), "ringpost-growth-"));
+const running = new Set<ChildProcess>();
+for (const signal of ["SIGINT", "SIGTERM"]) process.on(signal, () => process.exit(1));
+process.on("exit", () => {
+  for (const child of running) child.kill("SIGKILL");
+  rmSync(DIRECTORY, { recursive: true, maxRetries: 5 });
+});
+
 export class Node implements AsyncDisposable {
-  readonly directory = mkdtempSync(join(tmpdir(), "ringpost-growth-"));
+  readonly directory = mkdtempSync(join(DIRECTORY, "node-"));
   admin = "";
   url = "";
   api!: Backend;
@@ -52,6 +60,7 @@ export class Node implements AsyncDisposable {
     const flags = [...FLAGS.split(/\s+/), "--data-dir", join(node.directory, "data")];
     const child = spawn(binary, flags, { stdio: ["ignore", "pipe", "inherit"], env: { RUST_LOG: "error" } });
     node.#process = child;
+    running.add(child);
     const { value: line } = await createInterface(child.stdout)[Symbol.asyncIterator]().next();
     if (!line) throw new Error(`${binary} did not start`);
     const ready = JSON.parse(line);
@@ -64,6 +73,7 @@ export class Node implements AsyncDisposable {
   async [Symbol.asyncDispose](): Promise<void> {
     await Promise.all(this.#clients.map((client) => client.close()));
     if (this.#process.kill("SIGKILL")) await once(this.#process, "exit");
+    running.delete(this.#process);
     rmSync(this.directory, { recursive: true });
   }
 
