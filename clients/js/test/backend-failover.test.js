@@ -49,6 +49,29 @@ describe("the backend client with several nodes", { skip: withoutCluster }, () =
     });
   }
 
+  it("keeps a long batch in order if its node is killed partway through a request", async (test) => {
+    const cluster = await start(test);
+    const reader = backendOf(cluster.nodes);
+    await reader.addMember("r", "ann");
+    const owner = cluster.node((await reader.getRoom("r", { details: true })).owner);
+    const [entry, other] = cluster.nodes.filter((node) => node !== owner);
+    const backend = backendOf([entry, other]);
+    const list = numbers(1000).map((n) => ({ from: n % 3 ? "shop" : "desk", to: { room: "r" }, id: `${n}`, body: "x".repeat(2000) }));
+    const sending = backend.send(list);
+    await until("some are stored", async () => (await backendOf([owner]).getRoom("r", { details: true })).stored > 0);
+    await entry.kill();
+    assert.deepEqual((await sending).filter(({ status }) => status !== "accepted"), []);
+
+    const stored = [];
+    for (let before, more = true; more; before = `${stored[0].epoch}:${stored[0].offset}`) {
+      const page = await backend.getRoomMessages("r", { before, limit: 1000 });
+      stored.unshift(...page.messages);
+      more = page.more;
+    }
+    assert.deepEqual(stored.map(({ id }) => Number(id)), numbers(1000));
+    assert.ok(backend.requests.filter(({ method }) => method === "POST").length <= 20);
+  });
+
   it("does not let a paused node undo a later change when it resumes", async (test) => {
     const cluster = await start(test);
     const [paused] = cluster.nodes;
