@@ -106,7 +106,7 @@ export class Node implements AsyncDisposable {
   }
 
   async connect(user: string, options: Partial<Options> = {}): Promise<Client> {
-    const client = connect({ url: this.url, user, catchUp: false, ...options });
+    const client = connect({ url: this.url, user, catchUp: false, outstandingMax: 1024, ...options });
     this.#clients.push(client);
     await client.ready;
     return client;
