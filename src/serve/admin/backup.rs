@@ -5,14 +5,16 @@
 //! path, and the owners apply them as ordinary operations.
 //!
 //! With an archive, a backup first visits the database's streams by name, and then the partitions.
-//! An export visits only the conversations. An import sends each owner its rooms' lines.
+//! An export visits only the conversations. Each owner reads its share of a page's streams at
+//! once. An import sends each owner its rooms' lines.
 //!
 //! The coordinating node keeps no state between requests. A backup's position is in its cursor,
 //! which any owner can interpret, so a backup survives a failover. A restore records its progress
 //! in the cluster as a row, and advances it only once a block is on its replicas' disks.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use base64::Engine as _;
@@ -21,7 +23,7 @@ use futures_util::future::{join_all, try_join_all};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use ringpost_archive::ownership::Standing;
 use ringpost_archive::store::PartitionStatus;
-use ringpost_archive::{Archive, ArchiveError};
+use ringpost_archive::{Archive, ArchiveError, READ_TIMEOUT};
 use ringpost_chat::features::backup::extent::{Extent, Loss};
 use ringpost_chat::features::import::{CheckRooms, ImportRooms, Portion};
 use ringpost_chat::{
@@ -36,9 +38,9 @@ use ringpost_engine::router::Router;
 use ringpost_engine::service::{NotReady, Readiness};
 use ringpost_protocol::api::Fault;
 use ringpost_protocol::api::backup::{
-    BackupPage, Block, RestoreReply, RestoreRequest, RestoreStep,
+    BackupPage, Block, PageCursor, RestoreReply, RestoreRequest, RestoreStep,
 };
-use ringpost_protocol::link::{ReplyBody, Request};
+use ringpost_protocol::link::{Encoded, ReplyBody, Request, SAVED_STREAMS_MAX, SaveStreams};
 use ringpost_protocol::wire::Wire as _;
 use tokio::sync::oneshot;
 
@@ -46,9 +48,9 @@ use tokio::sync::oneshot;
 const PAGE_BYTES: usize = 1024 * 1024;
 /// Time limit for filling a page, so that the caller sees regular progress.
 const PAGE_TIME: Duration = Duration::from_secs(1);
-/// Maximum number of partitions or archived streams to read ahead while they are small. Sequential
-/// round trips for thousands of them would otherwise dominate the backup time.
-const READ_AHEAD_MAX: usize = 31;
+/// Maximum number of partitions to read at once while they are small. Sequential round trips for
+/// thousands of them would otherwise dominate the backup time.
+const PARTITIONS_AT_ONCE_MAX: usize = 32;
 /// Delay before retrying a request to an owner.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The delay between the attempts to restore a part grows to this multiple of [`RETRY_DELAY`].
@@ -162,12 +164,18 @@ enum Progress {
     Finished,
 }
 
+/// The parts that have been fetched before their turn, in order and each with its cursor. One that is
+/// `None` must be fetched by itself.
+type ReadAhead = VecDeque<(Cursor, Option<Part>)>;
+
 /// Serves backup and restore requests. Each waits up to `--request-timeout` for an owner.
 #[derive(Debug)]
 pub struct BackupService {
     router: Arc<Router>,
     readiness: Arc<Readiness>,
     archive: Option<Arc<Archive>>,
+    /// How many archived streams to read at once. It shrinks if the database is too slow for that.
+    streams_at_once: AtomicUsize,
 }
 
 impl BackupService {
@@ -181,6 +189,7 @@ impl BackupService {
             router,
             readiness,
             archive,
+            streams_at_once: (SAVED_STREAMS_MAX / 4).into(),
         }
     }
 
@@ -194,7 +203,7 @@ impl BackupService {
         // Check both before and after, since a restore may start or finish while the page is read.
         let was_restoring = after.is_none() && self.is_restoring().await?;
         let cursor = match after {
-            None => self.begin(selection).await?,
+            None => self.first_page_cursor(selection).await?,
             Some(text) => Some(self.decode_cursor(text)?),
         };
         let mut page = self.read_page(cursor, selection.room.is_some()).await?;
@@ -209,14 +218,30 @@ impl BackupService {
         Ok(page)
     }
 
-    fn decode_cursor(&self, text: &str) -> Result<Cursor, BackupError> {
+    fn decode_cursor(&self, text: &str) -> Result<PageCursor, BackupError> {
         let bytes = URL_SAFE_NO_PAD.decode(text).ok();
         // The last page's `next` is empty. It would decode successfully and restart the backup.
         let bytes = bytes.filter(|bytes| !bytes.is_empty());
-        let cursor = bytes.and_then(|bytes| Cursor::decode(&bytes).ok());
+        let next = bytes.and_then(|bytes| PageCursor::decode(&bytes).ok());
         let partitions = self.router.topology().view.partitions;
-        let cursor = cursor.filter(|cursor| partitions.contains(cursor.partition));
-        cursor.ok_or(BackupError::InvalidCursor)
+        let next = next.filter(|next| partitions.contains(next.cursor.partition));
+        next.ok_or(BackupError::InvalidCursor)
+    }
+
+    /// Like [`Self::begin`], with an estimate of the work ahead.
+    async fn first_page_cursor(
+        &self,
+        selection: &Selection,
+    ) -> Result<Option<PageCursor>, BackupError> {
+        let Some(mut first) = self.begin(selection).await?.map(unmeasured) else {
+            return Ok(None);
+        };
+        if first.cursor.archived_stream().is_some() && selection.room.is_none() {
+            // A backup can do without its percentage.
+            let estimate = self.archive()?.store().estimate_messages().await;
+            first.messages_estimated = estimate.unwrap_or(0);
+        }
+        Ok(Some(first))
     }
 
     /// Returns a backup's first cursor, or `None` if there is nothing to read.
@@ -328,14 +353,34 @@ impl BackupService {
         Ok(all.take(limit).collect())
     }
 
-    /// Returns up to `limit` cursors, at the start of the archived streams or partitions that
-    /// follow the one that `cursor` is in. It returns none only at the end of the backup.
-    async fn following(&self, cursor: &Cursor, limit: usize) -> Result<Vec<Cursor>, BackupError> {
-        let Bookmark::Archived(stream, _) = &cursor.place else {
-            let later = self.partitions_from(cursor, cursor.partition.0 + 1);
-            return Ok(later.take(limit).collect());
+    /// Returns some cursors at the start of the archived streams or partitions that follow the one
+    /// that `cursor` is in. It returns none only at the end of the backup.
+    async fn following(&self, cursor: &Cursor) -> Result<VecDeque<Cursor>, BackupError> {
+        let Some(stream) = cursor.archived_stream() else {
+            return Ok(self
+                .partitions_from(cursor, cursor.partition.0 + 1)
+                .collect());
         };
-        self.streams_after(cursor, Some(stream), limit).await
+        let limit = self.streams_at_once.load(Ordering::Relaxed);
+        let listed = self.streams_after(cursor, Some(stream), limit);
+        Ok(self.pace(listed).await?.into())
+    }
+
+    /// Runs queries for many streams, and reads fewer at once from now on if they came close to
+    /// their timeout.
+    async fn pace<T>(&self, queries: impl Future<Output = T>) -> T {
+        let started = self.router.now();
+        let result = queries.await;
+        if self.router.now() >= started + READ_TIMEOUT / 2 {
+            self.resize(|count| count / 4);
+        }
+        result
+    }
+
+    fn resize(&self, change: impl FnOnce(usize) -> usize) {
+        let count = change(self.streams_at_once.load(Ordering::Relaxed));
+        self.streams_at_once
+            .store(count.clamp(1, SAVED_STREAMS_MAX), Ordering::Relaxed);
     }
 
     /// Returns `true` if a restore has started but not finished.
@@ -349,58 +394,131 @@ impl BackupService {
         }
     }
 
-    /// Reads a page from the cursor `next` on. With `is_only_stream`, the backup ends with the
-    /// cursor's stream.
+    /// Reads a page from `start` on. With `is_only_stream`, the backup ends with that stream.
     async fn read_page(
         &self,
-        mut next: Option<Cursor>,
+        start: Option<PageCursor>,
         is_only_stream: bool,
     ) -> Result<BackupPage, BackupError> {
         let mut page = BackupPage::default();
         let mut bytes = 0;
-        let page_deadline = self.router.now() + PAGE_TIME;
-        // Each round fetches the part at the cursor, plus the first parts of the next `read_ahead`
-        // partitions or streams. We double `read_ahead` while they turn out to be small.
-        let mut read_ahead = 0;
-        while let Some(first) =
-            next.take_if(|_| bytes < PAGE_BYTES && self.router.now() < page_deadline)
-        {
-            let mut following = Vec::new();
-            if !is_only_stream {
-                following = self.following(&first, read_ahead + 1).await?;
-            }
-            let cursors = std::iter::once(&first).chain(following.iter().take(read_ahead));
-            let fetches: Vec<_> = cursors.map(|cursor| self.fetch_part(cursor)).collect();
-            let parts = try_join_all(fetches).await?;
-            read_ahead = (2 * read_ahead + 1).min(READ_AHEAD_MAX);
-            for (index, mut part) in parts.into_iter().enumerate() {
-                part.streams.retain(|saved| restore_row(saved).is_none());
-                let size = part.streams.iter().map(SavedStream::size).sum::<usize>();
-                bytes += size;
-                page.block.0.append(&mut part.streams);
-                page.may_lack |= part.may_lack;
-                next = part.next.clone().or_else(|| following.get(index).cloned());
-                if part.next.is_some() || bytes >= PAGE_BYTES {
-                    // Discard the parts that were read ahead. They are fetched again later.
-                    read_ahead = 0;
+        let deadline = self.router.now() + PAGE_TIME;
+        let mut next = start.as_ref().map(|start| start.cursor.clone());
+        // The starts of the streams or partitions after the current one, and the parts at some.
+        let mut following = VecDeque::new();
+        let mut read_ahead = VecDeque::new();
+        // This grows while the partitions turn out to be small.
+        let mut partitions_at_once = 1;
+        while let Some(cursor) = &next {
+            let has_time = self.router.now() < deadline;
+            if cursor.is_at_start() && read_ahead.is_empty() && !is_only_stream {
+                // Filling the rest of the page would take as many queries as filling a new one.
+                if bytes >= PAGE_BYTES / 2 || !has_time {
                     break;
                 }
-                // Read ahead no further than the number of parts of this size that still fit.
-                read_ahead = read_ahead.min((PAGE_BYTES - bytes) / size.max(1));
+                if following.is_empty() {
+                    following = self.following(cursor).await?;
+                }
+                let starts = std::iter::once(cursor).chain(&following);
+                read_ahead = match cursor.archived_stream() {
+                    Some(_) => self.fetch_streams(starts, PAGE_BYTES - bytes).await?,
+                    None => {
+                        self.fetch_partitions(starts.take(partitions_at_once))
+                            .await?
+                    }
+                };
             }
+            let fetched = read_ahead.pop_front_if(|(at, _)| at == cursor);
+            let mut part = match fetched {
+                Some((_, Some(part))) => part,
+                _ if bytes >= PAGE_BYTES || !has_time => break,
+                _ => self.fetch_part(cursor).await?,
+            };
+            part.streams.retain(|saved| restore_row(saved).is_none());
+            let size = part.streams.iter().map(SavedStream::size).sum::<usize>();
+            bytes += size;
+            page.block.0.append(&mut part.streams);
+            page.may_lack |= part.may_lack;
+
+            let fitting = PAGE_BYTES.saturating_sub(bytes) / size.max(1);
+            partitions_at_once = match part.next {
+                Some(_) => 1,
+                None => fitting.clamp(1, PARTITIONS_AT_ONCE_MAX.min(partitions_at_once + 1)),
+            };
+            if part.next.is_none() && following.is_empty() && !is_only_stream {
+                following = self.following(cursor).await?;
+            }
+            next = part.next.or_else(|| following.pop_front());
         }
         // A node that has never reached its cluster has no data, and cannot tell which nodes are
         // absent.
         let has_no_peers = self.router.topology().view.members.len() <= 1;
         page.may_lack |= has_no_peers && self.readiness.is_alone_despite_seeds();
-        let partitions = u32::from(self.router.topology().view.partitions.count());
-        page.percent = next.as_ref().map_or(100, |cursor| match cursor.place {
-            // Counting the archive's streams would take too long.
-            Bookmark::Archived(..) => 0,
-            _ => 100 * u32::from(cursor.partition.0) / partitions,
+
+        let messages = page.block.0.iter().map(|saved| saved.messages.len() as u64);
+        let next = start.zip(next).map(|(start, cursor)| PageCursor {
+            cursor,
+            messages_read: start.messages_read + messages.sum::<u64>(),
+            ..start
         });
-        page.next = next.map(|cursor| URL_SAFE_NO_PAD.encode(cursor.encode_to_vec()));
+        let partitions = self.router.topology().view.partitions.count();
+        page.percent = next.as_ref().map_or(100, |next| next.percent(partitions));
+        page.next = next.map(|next| URL_SAFE_NO_PAD.encode(next.encode_to_vec()));
         Ok(page)
+    }
+
+    async fn fetch_partitions(
+        &self,
+        starts: impl Iterator<Item = &Cursor>,
+    ) -> Result<ReadAhead, BackupError> {
+        let mut fetches = Vec::new();
+        for start in starts {
+            fetches.push(async move {
+                Ok::<_, BackupError>((start.clone(), Some(self.fetch_part(start).await?)))
+            });
+        }
+        Ok(try_join_all(fetches).await?.into())
+    }
+
+    /// Fetches the first parts of as many archived streams as fit in about `bytes_max`, with one
+    /// request per owner and no retries.
+    async fn fetch_streams(
+        &self,
+        starts: impl Iterator<Item = &Cursor>,
+        bytes_max: usize,
+    ) -> Result<ReadAhead, BackupError> {
+        let limit = self.streams_at_once.load(Ordering::Relaxed);
+        let (mut streams, mut parts) = (Vec::new(), ReadAhead::new());
+        for start in starts.take(limit) {
+            let Some(stream) = start.archived_stream() else {
+                break;
+            };
+            streams.push(stream.clone());
+            parts.push_back((start.clone(), None));
+        }
+        let fitting = self.archive()?.store().fitting(&streams, bytes_max);
+        parts.truncate(self.pace(fitting).await?);
+
+        let topology = Arc::clone(&self.router.topology());
+        let mut by_owner = BTreeMap::<_, Vec<usize>>::new();
+        for (index, (start, _)) in parts.iter().enumerate() {
+            let owner = topology.owner_of_partition(start.partition);
+            by_owner.entry(owner).or_default().push(index);
+        }
+        let calls = by_owner.iter().map(|(owner, indexes)| {
+            let own = indexes.iter().map(|index| Encoded(parts[*index].0.clone()));
+            self.router
+                .call(owner, SaveStreams(own.collect()), self.router.deadline())
+        });
+        let replies = self.pace(join_all(calls)).await;
+        self.check_readable()?;
+        for (indexes, reply) in by_owner.values().zip(replies) {
+            for (index, part) in indexes.iter().zip(reply.unwrap_or_default()) {
+                parts[*index].1 = part.map(|Encoded(part)| part);
+            }
+        }
+        self.resize(|count| count + count.div_ceil(2));
+        Ok(parts)
     }
 
     /// Fetches the part at `cursor` from the partition's current owner, retrying until the request
@@ -524,7 +642,7 @@ impl BackupService {
                 return Err(BackupError::NotEmpty);
             }
         }
-        let mut next = Some(first_cursor(content));
+        let mut next = Some(unmeasured(first_cursor(content)));
         while next.is_some() {
             let page = self.read_page(next, false).await?;
             if !page.block.0.is_empty() {
@@ -754,6 +872,14 @@ fn first_cursor(content: Content) -> Cursor {
         content,
         partition: PartitionId(0),
         place: Bookmark::Start,
+    }
+}
+
+fn unmeasured(cursor: Cursor) -> PageCursor {
+    PageCursor {
+        cursor,
+        messages_read: 0,
+        messages_estimated: 0,
     }
 }
 

@@ -5,6 +5,7 @@
 //!
 //! - `writer` writes the event feed, syncs partitions, and repairs a rolled-back database.
 //! - `reader` serves history pages and room lists, and activates passive rooms.
+//! - `saver` reads streams for backups and exports, on behalf of the reader.
 //! - `importer` imports rooms, through the writer.
 //! - [`ownership`] decides which cluster may use the database.
 //! - [`ArchiveStore`] is the interface to the database. [`sqlite`] and `postgres`
@@ -29,6 +30,7 @@ mod permits;
 #[cfg(feature = "postgres")]
 pub mod postgres;
 mod reader;
+mod saver;
 mod shared;
 pub mod sqlite;
 pub mod store;

@@ -12,17 +12,15 @@ use futures_util::stream::FuturesUnordered;
 use ringpost_base::config::millis;
 use ringpost_base::util::lock::locked;
 use ringpost_chat::SavedStream;
-use ringpost_chat::features::activation::{self, Load};
-use ringpost_chat::features::backup::archived::{self, ArchivedPart};
+use ringpost_chat::features::activation::Load;
 use ringpost_chat::features::backup::recall::Recalled;
 use ringpost_chat::features::backup::recall::{RecallQuery, Recollection};
 use ringpost_chat::features::import::ImportRooms;
 use ringpost_chat::features::passive_list::{ListUserRooms, UserRooms};
 use ringpost_chat::features::{archive_sync, events, purged, read_positions};
 use ringpost_chat::{
-    ArchivePage, ArchivedRoom, Bookmark, Coverage, Cursor, Key, ListQuery, MessageName,
-    MessageRecord, Offset, PageQuery, Part, ReadMark, Replica, RestorePart, RoomHash, SAVED_BYTES,
-    Section, Sequence, Version,
+    ArchivePage, ArchivedRoom, Coverage, Cursor, Key, ListQuery, MessageName, MessageRecord,
+    Offset, Part, ReadMark, RestorePart, RoomHash, SAVED_BYTES, Sequence,
 };
 use ringpost_cluster::ring::PartitionId;
 use ringpost_common::error::Outcome;
@@ -33,15 +31,17 @@ use ringpost_messaging::delivery::pages::{ReadHistory, archive_answer};
 use ringpost_messaging::limits::cpu::CpuCounter;
 use ringpost_messaging::limits::work;
 use ringpost_messaging::subsystem::Response;
-use ringpost_protocol::link::{GiveUpRooms, LostRooms, ReplyBody};
+use ringpost_protocol::link::{Encoded, GiveUpRooms, LostRooms, ReplyBody, SaveStreams};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, timeout};
 
 use super::batch::Batch;
-use super::importer;
 use super::permits::{PermitError, Permits};
 use super::shared::Shared;
-use super::store::{ACCOUNT, ArchiveError, ArchiveResult, Expected, LoadQuery, Side, UNLISTED_MAX};
+use super::store::{
+    ACCOUNT, ArchiveError, ArchiveResult, Expected, LoadQuery, Side, UNLISTED_MAX, check_complete,
+};
+use super::{importer, saver};
 
 /// Maximum number of concurrent reads.
 pub const READ_CONNECTIONS: usize = 4;
@@ -71,11 +71,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// long then.
 const RECENT_EVENTS: usize = 10_000;
 
-/// Maximum number of messages, or of member tombstones, per part of a backup.
-const SAVED_ITEMS: usize = 512;
-/// Number of messages among which a backup looks for a member's receipt. It passes over streamed
-/// messages whose ending the member has not read.
-const RECEIPT_CANDIDATES: usize = 4;
 /// The size, in bytes, at which no further part of a restore shares a query.
 const RECALLED_BYTES: usize = 2 * SAVED_BYTES;
 
@@ -114,22 +109,6 @@ impl From<&RoomName> for Wanted {
             account: CpuCounter::default(),
             is_loss_accepted: false,
         }
-    }
-}
-
-/// Fails unless the archive has all of a room. Accepting a loss never opens a partly imported one,
-/// because the rest of the import could neither follow nor replace what its members would write.
-fn check_complete(
-    room: &RoomName,
-    archived: &ArchivedRoom,
-    is_loss_accepted: bool,
-) -> ArchiveResult<()> {
-    if archived.is_importing() {
-        Err(ArchiveError::Importing(room.clone()))
-    } else if archived.is_missing() && !is_loss_accepted {
-        Err(ArchiveError::Missing(room.clone()))
-    } else {
-        Ok(())
     }
 }
 
@@ -243,11 +222,22 @@ impl<'a> Reader<'a> {
                 router.resume(reply_to, response);
             }
             ArchiveRequest::Save { cursor, reply_to } => {
-                let turn = self.bulk.acquire().await;
-                let part = self.in_bulk(self.save(&cursor)).await;
-                drop(turn);
+                let part = self
+                    .save(&[*cursor])
+                    .await
+                    .and_then(|mut parts| parts.remove(0));
                 let reply = part.map(|part| ReplyBody::Saved(Box::new(part)));
                 router.resume(reply_to, reply.into());
+            }
+            ArchiveRequest::SaveStreams { cursors, reply_to } => {
+                let parts = self.save(&cursors).await;
+                let reply = parts.map(|parts| {
+                    parts
+                        .into_iter()
+                        .map(|part| part.ok().map(Encoded))
+                        .collect()
+                });
+                router.resume(reply_to, Response::of::<SaveStreams>(reply));
             }
             ArchiveRequest::Restore { part, reply_to } => {
                 locked(&self.restores).push_back((part, reply_to));
@@ -323,18 +313,12 @@ impl<'a> Reader<'a> {
     }
 
     fn partition_of(&self, name: &str) -> PartitionId {
-        self.shared.router().topology().view.partition(name)
+        self.shared.partition_of(name)
     }
 
     /// Returns the sequences that a read on behalf of a stream requires.
     fn expected(&self, stream: &StreamKey) -> Vec<(PartitionId, Sequence)> {
-        let partition = self.partition_of(stream.as_str());
-        let own = self.shared.port.read(partition, |view| {
-            Some((partition, view.replica.sync_state().sequence))
-        });
-        own.into_iter()
-            .chain(*locked(&self.shared.last_write))
-            .collect()
+        self.shared.expected([stream])
     }
 
     // ---- Activation -----------------------------------------------------------------------------
@@ -444,8 +428,9 @@ impl<'a> Reader<'a> {
             }
             let queries: Vec<_> = batch.iter().map(|(query, ..)| query.clone()).collect();
             let total = CpuCounter::default();
+            let load = async { Ok(self.shared.load(&queries).await?) };
             // This outlasts every read that is ahead in the queue.
-            let loaded = self.with_permit(None, PERMIT_TIMEOUT + READ_TIMEOUT, self.load(&queries));
+            let loaded = self.with_permit(None, PERMIT_TIMEOUT + READ_TIMEOUT, load);
             let rooms = match ACCOUNT.scope(total.clone(), loaded).await {
                 Ok(rooms) => rooms,
                 Err(ReadError::Database(error)) if error == ArchiveError::timeout() => {
@@ -469,32 +454,6 @@ impl<'a> Reader<'a> {
             }
         }
         result.await.ok()?
-    }
-
-    async fn load(
-        &self,
-        queries: &[LoadQuery],
-    ) -> Result<Vec<ArchiveResult<ArchivedRoom>>, ReadError> {
-        let expected = |query: &LoadQuery| self.expected(&StreamKey::Room(query.room.clone()));
-        let expected: BTreeSet<_> = queries.iter().flat_map(expected).collect();
-        let rooms = self
-            .shared
-            .store
-            .load(&Vec::from_iter(expected), queries)
-            .await?;
-        // The erasure of a member is archived by that user's partition, not by the room's.
-        let behind = locked(&self.shared.behind);
-        let may_be_erased = |key: &Key| match key {
-            Key::Member(user) => behind.contains(&self.partition_of(user.as_str())),
-            _ => false,
-        };
-        let check = |room: ArchivedRoom| {
-            if !behind.is_empty() && room.rows.iter().any(|row| may_be_erased(&row.key)) {
-                return Err(ArchiveError::Mismatch);
-            }
-            Ok(room)
-        };
-        Ok(rooms.into_iter().map(|room| check(room?)).collect())
     }
 
     /// Serves [`GiveUpRooms`].
@@ -617,100 +576,11 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Reads the part of a backup that a cursor in one of the archive's streams points to.
-    async fn save(&self, cursor: &Cursor) -> Result<Part, ReadError> {
-        let Shared { port, store, .. } = self.shared;
-        let Bookmark::Archived(stream, section) = &cursor.place else {
-            unreachable!("the shard reads all other parts");
-        };
-        let load =
-            port.read_stream(stream, |ctx, view| Ok(activation::begin(ctx, view, stream)))?;
-        let unpacked = match (load, stream) {
-            (Load::Done, _) => None,
-            (Load::Read(_), StreamKey::Room(room)) => {
-                let loaded = self.load(&[room.into()]).await?.remove(0)?;
-                check_complete(room, &loaded, false)?;
-                Some(port.read_stream(stream, |ctx, view| {
-                    Ok(archived::unpack(ctx, stream, loaded, view.replica.end()))
-                })?)
-            }
-            _ => return Err(Outcome::Busy.into()),
-        };
-        // A replica is not `Sync`, so this closure must not borrow one across the queries.
-        let with_replica = |unpacked: Option<&Replica>, read: &mut dyn FnMut(&Replica, Offset)| {
-            if let Some(replica) = unpacked {
-                read(replica, replica.end());
-                return Ok(());
-            }
-            port.read_stream(stream, |ctx, view| {
-                let is_active = activation::begin(ctx, view, stream) == Load::Done;
-                let read = is_active.then(|| read(view.replica, view.committed));
-                read.ok_or(Outcome::Busy)
-            })
-        };
-
-        let expected = self.expected(stream);
-        let mut part = ArchivedPart::new(stream.clone(), cursor.content, section.clone());
-        while let Some(section) = part.wanted() {
-            match section {
-                Section::Messages(after) => {
-                    let query = self.whole_page(stream, SAVED_ITEMS);
-                    let (records, more) = store.page(&expected, &query, Side::After(after)).await?;
-                    with_replica(unpacked.as_ref(), &mut |replica, committed| {
-                        part.add_messages(replica, committed, &records, more);
-                    })?;
-                }
-                Section::Rows(after) => {
-                    with_replica(unpacked.as_ref(), &mut |replica, committed| {
-                        part.add_rows(replica, committed, after.clone());
-                    })?;
-                }
-                Section::Tombstones(after) => {
-                    let page = store.tombstones(&expected, stream, after.as_ref(), SAVED_ITEMS);
-                    part.add_tombstones(&page.await?, SAVED_ITEMS);
-                }
-            }
-        }
-        while let Some(marked) = part.unresolved() {
-            part.resolve(marked, &self.last_through(stream, marked).await?);
-        }
-        let part = part.finish(cursor);
-        // The next row has yet to commit.
-        if part.next.as_ref() == Some(cursor) {
-            return Err(Outcome::Busy.into());
-        }
-        Ok(part)
-    }
-
-    /// Returns the query for up to `count` messages of a backup, in either direction.
-    fn whole_page(&self, stream: &StreamKey, count: usize) -> PageQuery {
-        PageQuery {
-            stream: stream.clone(),
-            at: None,
-            is_forward: true,
-            around: None,
-            count,
-            bytes_max: SAVED_BYTES,
-            visible_from: Version::default(),
-            user: None,
-            dedupe_ms: self.shared.router().config.streams.ids_ms,
-        }
-    }
-
-    /// Returns a room's last few messages up to an offset, newest first.
-    async fn last_through(
-        &self,
-        room: &StreamKey,
-        through: Offset,
-    ) -> ArchiveResult<Vec<MessageRecord>> {
-        let (store, expected) = (&self.shared.store, self.expected(room));
-        let later = store
-            .near(&expected, room, through + 1, Offset::MAX)
-            .await?;
-        let later = later.iter().filter(|(at, record)| *at == record.position);
-        let next = later.map(|(_, record)| record.sort_key()).min();
-        let query = self.whole_page(room, RECEIPT_CANDIDATES);
-        Ok(store.page(&expected, &query, Side::Before(next)).await?.0)
+    /// Reads the parts of a backup that cursors in the archive's streams point to.
+    async fn save(&self, cursors: &[Cursor]) -> Result<Vec<Result<Part, Outcome>>, Outcome> {
+        let _turn = self.bulk.acquire().await;
+        self.in_bulk(async { Ok(saver::save(self.shared, cursors).await?) })
+            .await
     }
 
     /// Restores some of the waiting parts, and at least one if there are any. They share a query,
@@ -879,6 +749,8 @@ impl<'a> Reader<'a> {
                 break;
             }
         }
+        let partition = self.partition_of(stream.as_str());
+        self.shared.port.write(partition, |tx| page.remember(tx));
         Ok(())
     }
 

@@ -5,17 +5,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use ringpost_base::util::lock::locked;
-use ringpost_chat::Sequence;
 use ringpost_chat::features::import::Term;
+use ringpost_chat::{ArchivedRoom, Key, Sequence};
 use ringpost_cluster::ring::PartitionId;
-use ringpost_common::id::RoomName;
+use ringpost_common::id::{RoomName, StreamKey};
 use ringpost_engine::router::{ArchivePort, Router};
 use ringpost_net::runtime::log_throttle::LogThrottle;
 use tokio::sync::{Notify, oneshot};
 
 use super::batch::Logged;
 use super::ownership::Ownership;
-use super::store::{ArchiveError, ArchiveResult, ArchiveStore};
+use super::store::{ArchiveError, ArchiveResult, ArchiveStore, LoadQuery};
 
 /// A transaction that the writer commits on behalf of an import.
 #[derive(Default)]
@@ -87,6 +87,52 @@ impl Shared {
 
     pub fn router(&self) -> &Arc<Router> {
         &self.port.0
+    }
+
+    pub fn partition_of(&self, name: &str) -> PartitionId {
+        self.router().topology().view.partition(name)
+    }
+
+    /// Returns the sequences that a read on behalf of these streams requires.
+    pub fn expected<'a>(
+        &self,
+        streams: impl IntoIterator<Item = &'a StreamKey>,
+    ) -> Vec<(PartitionId, Sequence)> {
+        let partitions = streams.into_iter().map(|it| self.partition_of(it.as_str()));
+        let own = partitions
+            .collect::<BTreeSet<_>>()
+            .into_iter()
+            .filter_map(|partition| {
+                self.port.read(partition, |view| {
+                    Some((partition, view.replica.sync_state().sequence))
+                })
+            });
+        // The lock must be released before those of the shards are taken.
+        let last_write = *locked(&self.last_write);
+        own.chain(last_write).collect()
+    }
+
+    /// Reads passive rooms, and returns one result for each query.
+    pub async fn load(
+        &self,
+        queries: &[LoadQuery],
+    ) -> ArchiveResult<Vec<ArchiveResult<ArchivedRoom>>> {
+        let stream = |query: &LoadQuery| StreamKey::Room(query.room.clone());
+        let expected = self.expected(&queries.iter().map(stream).collect::<Vec<_>>());
+        let rooms = self.store.load(&expected, queries).await?;
+        // The erasure of a member is archived by that user's partition, not by the room's.
+        let behind = locked(&self.behind);
+        let may_be_erased = |key: &Key| match key {
+            Key::Member(user) => behind.contains(&self.partition_of(user.as_str())),
+            _ => false,
+        };
+        let check = |room: ArchivedRoom| {
+            if !behind.is_empty() && room.rows.iter().any(|row| may_be_erased(&row.key)) {
+                return Err(ArchiveError::Mismatch);
+            }
+            Ok(room)
+        };
+        Ok(rooms.into_iter().map(|room| check(room?)).collect())
     }
 
     /// Returns `false` if the writer's last survey or sync failed, or the archive is another

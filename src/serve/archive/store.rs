@@ -30,6 +30,14 @@ pub const LIST_BYTES_MAX: usize = 8 * 1024 * 1024;
 pub const UNLISTED_MAX: usize = 1000;
 /// Number of a room's newest messages that [`ArchiveStore::numbers`] covers.
 pub const NUMBERS_MAX: usize = 4096;
+/// Number of rows among which a position is looked for. Offsets repeat only if the cluster has lost
+/// all of its data.
+pub const NEAR_ROWS: usize = 100;
+/// Number of messages that [`ArchiveStore::last_through`] returns. A member's receipt passes over
+/// streamed messages whose ending the member has not read.
+pub const RECEIPT_CANDIDATES: usize = 5;
+/// What [`ArchiveStore::fitting`] adds to the size of each stream, message and row, in bytes.
+pub const ITEM_BYTES: usize = 128;
 /// Maximum number of rooms in [`Survey::importing`].
 pub const IMPORTING_MAX: usize = 200;
 
@@ -132,6 +140,22 @@ impl From<&RoomName> for LoadQuery {
             room: room.clone(),
             member: None,
         }
+    }
+}
+
+/// Fails unless the archive has all of a room. Accepting a loss never opens a partly imported one,
+/// because the rest of the import could neither follow nor replace what its members would write.
+pub(crate) fn check_complete(
+    room: &RoomName,
+    archived: &ArchivedRoom,
+    is_loss_accepted: bool,
+) -> ArchiveResult<()> {
+    if archived.is_importing() {
+        Err(ArchiveError::Importing(room.clone()))
+    } else if archived.is_missing() && !is_loss_accepted {
+        Err(ArchiveError::Missing(room.clone()))
+    } else {
+        Ok(())
     }
 }
 
@@ -262,16 +286,39 @@ pub trait ArchiveStore: Send + Sync {
         limit: usize,
     ) -> ArchiveResult<Vec<StreamKey>>;
 
-    /// Returns the first `limit` of a stream's member tombstones after `after`, sorted by user.
-    /// Without `after`, all of its other tombstones precede them. For an inbox, those include
-    /// [`Key::Sent`] and [`Key::Rooms`].
+    /// Returns roughly how many messages the database has, without reading them all.
+    async fn estimate_messages(&self) -> ArchiveResult<u64>;
+
+    /// Returns how many of these streams it takes for their messages and rows to reach about
+    /// `bytes_max`, or else their number. The cost must not grow with the data beyond that.
+    async fn fitting(&self, streams: &[StreamKey], bytes_max: usize) -> ArchiveResult<usize>;
+
+    /// Returns the [page](Self::page) after a key in each of several streams.
+    async fn pages_after(
+        &self,
+        expected: Expected<'_>,
+        starts: &[(StreamKey, SortKey)],
+        count: usize,
+        bytes_max: usize,
+    ) -> ArchiveResult<Vec<(Vec<MessageRecord>, bool)>>;
+
+    /// Returns, for each stream and offset, the last [`RECEIPT_CANDIDATES`] messages that sort
+    /// before the next [`NEAR_ROWS`] by offset, newest first. Their content is omitted.
+    async fn last_through(
+        &self,
+        expected: Expected<'_>,
+        ends: &[(StreamKey, Offset)],
+    ) -> ArchiveResult<Vec<Vec<MessageRecord>>>;
+
+    /// Returns, for each stream, the first `limit` of its member tombstones after the given user,
+    /// sorted by user. Without a user, all of its other tombstones precede them. For an inbox, those
+    /// include [`Key::Sent`] and [`Key::Rooms`].
     async fn tombstones(
         &self,
         expected: Expected<'_>,
-        stream: &StreamKey,
-        after: Option<&UserId>,
+        starts: &[(StreamKey, Option<UserId>)],
         limit: usize,
-    ) -> ArchiveResult<Vec<(Key, Version)>>;
+    ) -> ArchiveResult<Vec<Vec<(Key, Version)>>>;
 
     /// Returns, for each query, what a restore or an import must know about a stream's messages and users.
     /// Unlike a load, it finds tombstones and messages of any age. An inbox's tombstones include

@@ -28,6 +28,7 @@ use crate::features::upkeep::Upkeep;
 use crate::features::{TRIGGERS, erasure, feed, notice_timers, retention, send, tally, upkeep};
 use crate::model::ArchivedRoom;
 use crate::model::{Consumer, Message, MessageKey, MessageRecord};
+use crate::sender_tombstones::SenderTombstone;
 use crate::state::{Lane, Replica, State};
 use crate::transaction::command::{Handler, Reply};
 use crate::transaction::owner_state::OwnerState;
@@ -511,10 +512,19 @@ impl<T> Store<T> {
         result
     }
 
-    /// Removes the messages that the node's index of sender tombstones covers from all partitions.
-    pub fn remove_sent(&mut self, ctx: &Context<'_>) {
+    /// Removes the messages that these tombstones cover from all partitions. They must be in the
+    /// node's index.
+    pub fn remove_sent(&mut self, ctx: &Context<'_>, tombstones: &[SenderTombstone]) {
+        let may_be_covered = |replica: &Replica| {
+            tombstones
+                .iter()
+                .any(|it| replica.may_have_sent(&it.sender))
+        };
         for partition in self.partitions.ids() {
-            if self.owned[self.partitions.index_of(partition)].is_some() {
+            let replica = self.partitions.of(partition).replica();
+            if self.owned[self.partitions.index_of(partition)].is_some()
+                && replica.is_some_and(may_be_covered)
+            {
                 _ = self.write(ctx, partition, erasure::remove_sent);
             }
         }

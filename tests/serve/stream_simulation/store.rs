@@ -18,7 +18,7 @@ use ringpost_chat::features::archive_sync::Fence;
 use ringpost_chat::features::backup::recall::{RecallQuery, Recalled};
 use ringpost_chat::{
     ArchivedList, ArchivedRoom, Key, ListQuery, MessageName, MessageRecord, Number, Offset,
-    PageQuery, Position, Sequence, Version,
+    PageQuery, Position, Sequence, SortKey, Version,
 };
 use ringpost_cluster::ring::PartitionId;
 use ringpost_net::runtime::clock::Clock as _;
@@ -263,13 +263,38 @@ impl ArchiveStore for Store {
         unreachable!("no simulated operator takes a backup")
     }
 
+    async fn estimate_messages(&self) -> ArchiveResult<u64> {
+        unreachable!("no simulated operator takes a backup")
+    }
+
+    async fn fitting(&self, _: &[StreamKey], _: usize) -> ArchiveResult<usize> {
+        unreachable!("no simulated operator takes a backup")
+    }
+
+    async fn pages_after(
+        &self,
+        _: Expected<'_>,
+        _: &[(StreamKey, SortKey)],
+        _: usize,
+        _: usize,
+    ) -> ArchiveResult<Vec<(Vec<MessageRecord>, bool)>> {
+        unreachable!("no simulated operator takes a backup")
+    }
+
+    async fn last_through(
+        &self,
+        _: Expected<'_>,
+        _: &[(StreamKey, Offset)],
+    ) -> ArchiveResult<Vec<Vec<MessageRecord>>> {
+        unreachable!("no simulated operator takes a backup")
+    }
+
     async fn tombstones(
         &self,
         _: Expected<'_>,
-        _: &StreamKey,
-        _: Option<&UserId>,
+        _: &[(StreamKey, Option<UserId>)],
         _: usize,
-    ) -> ArchiveResult<Vec<(Key, Version)>> {
+    ) -> ArchiveResult<Vec<Vec<(Key, Version)>>> {
         unreachable!("no simulated operator takes a backup")
     }
 

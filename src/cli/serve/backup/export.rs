@@ -84,7 +84,11 @@ async fn run(args: &ExportArgs) -> Result<(), String> {
                 output.add(saved).map_err(unwritable)?;
             }
             (totals.bytes, totals.tombstones) = (output.bytes, 0);
-            progress.show((100 * done / rooms.len()) as u64, totals);
+            let percent = match room {
+                Some(_) => (100 * done / rooms.len()) as u64,
+                None => page.percent.min(99).into(),
+            };
+            progress.show(percent, totals);
             let Some(next) = page.next else { break };
             after = Some(next);
         }

@@ -3,14 +3,15 @@
 use std::collections::BTreeMap;
 
 use ringpost_chat::features::backup::recall::{RecallQuery, Recalled};
-use ringpost_chat::{Key, MessageName, MessageRecord, Value, Version};
+use ringpost_chat::{Key, MessageName, MessageRecord, PageQuery, SortKey, Value, Version};
 use ringpost_common::id::StreamKey;
 
 use super::fixtures::{
-    Store, history, load, member, members, message, messages, name, numbered, offsets, removal,
-    removed_member, row, rows, stream, tally, user, write,
+    Store, history, load, member, members, message, messages, name, numbered, offsets, page_query,
+    removal, removed_member, row, rows, stream, tally, user, write,
 };
 use crate::batch::Batch;
+use crate::store::Side;
 
 fn erasure(name: &str, version: u64) -> Batch {
     Batch {
@@ -59,12 +60,86 @@ pub async fn streams_are_listed_whatever_the_archive_has_of_them(store: Store<'_
     }
 }
 
+pub async fn streams_fit_until_one_reaches_the_size(store: Store<'_>) {
+    assert_eq!(store.estimate_messages().await, Ok(0));
+    let crowd = (0..100).map(|number| member("crowd", &format!("u{number}"), 1, 1));
+    let large = message("ann", "1", &"1".repeat(20_000), 1);
+    let batches = [
+        messages("short", numbered(1..=3)),
+        messages("long", numbered(1..=100)),
+        messages("large", [large]),
+        rows(crowd),
+    ];
+    write(store, batches).await;
+    assert_eq!(store.estimate_messages().await, Ok(104));
+    for room in ["long", "large", "crowd"] {
+        let streams = ["short", "unknown", room, "short"].map(stream);
+        for (bytes_max, count) in [(1, 1), (10_000, 3), (100_000, 4)] {
+            assert_eq!(
+                store.fitting(&streams, bytes_max).await,
+                Ok(count),
+                "{room}"
+            );
+        }
+    }
+}
+
+pub async fn pages_of_many_streams_equal_single_pages(store: Store<'_>) {
+    let batches = [
+        messages("a", numbered(1..=9)),
+        messages("b", numbered(1..=6)),
+        removal(Some("b"), None, 4),
+    ];
+    write(store, batches).await;
+    let key = |at| SortKey {
+        version: Version(at),
+        offset: at,
+    };
+    let starts = [("a", 0), ("unknown", 0), ("b", 0), ("a", 7)];
+    for bytes_max in [1, 1000] {
+        let all = starts.map(|(room, at)| (stream(room), key(at)));
+        let pages = store.pages_after(&[], &all, 3, bytes_max).await.unwrap();
+        assert_eq!(pages.len(), starts.len());
+        for ((room, at), page) in starts.into_iter().zip(pages) {
+            let query = PageQuery {
+                is_forward: true,
+                bytes_max,
+                ..page_query(room, 3)
+            };
+            assert_eq!(page.0.is_empty(), room == "unknown");
+            assert_eq!(
+                Ok(page),
+                store.page(&[], &query, Side::After(key(at))).await
+            );
+        }
+    }
+}
+
+pub async fn the_last_messages_through_an_offset_skip_removed_ones(store: Store<'_>) {
+    let batches = [messages("r", numbered(1..=9)), removal(Some("r"), None, 2)];
+    write(store, batches).await;
+    let ends =
+        [("r", 4), ("unknown", 4), ("r", 2), ("r", 100)].map(|(room, at)| (stream(room), at));
+    let found = store.last_through(&[], &ends).await.unwrap();
+    let found: Vec<_> = found.iter().map(|records| offsets(records)).collect();
+    assert_eq!(found, [&[4, 3][..], &[], &[], &[9, 8, 7, 6, 5]]);
+}
+
 pub async fn tombstones_are_paged_by_member(store: Store<'_>) {
     write_tombstones(store).await;
     let page = async |stream: &StreamKey, after: Option<&str>| -> BTreeMap<_, _> {
-        let after = after.map(user);
-        let page = store.tombstones(&[], stream, after.as_ref(), 1).await;
-        page.unwrap().into_iter().collect()
+        let starts = [
+            (self::stream("other"), None),
+            (stream.clone(), after.map(user)),
+        ];
+        let [other, page] = store
+            .tombstones(&[], &starts, 1)
+            .await
+            .unwrap()
+            .try_into()
+            .unwrap();
+        assert_eq!(other, []);
+        page.into_iter().collect()
     };
     let first = tombstones([
         (Key::Messages, 1),
@@ -148,7 +223,8 @@ pub async fn a_discard_leaves_only_tombstones(store: Store<'_>) {
     let other = rows([tally("other"), member("other", "ann", 6, 6)]);
     let [in_room, in_other] = ["r", "other"].map(|room| messages(room, numbered(10..=11)));
     write(store, [other, in_room, in_other]).await;
-    let before = store.tombstones(&[], &stream("r"), None, 10).await;
+    let starts = [(stream("r"), None)];
+    let before = store.tombstones(&[], &starts, 10).await;
 
     let replacement = Batch {
         discarded: vec![name("r")],
@@ -161,7 +237,7 @@ pub async fn a_discard_leaves_only_tombstones(store: Store<'_>) {
     write(store, [replacement]).await;
     assert_eq!(offsets(&history(store, "r").await), [12]);
     assert_eq!(members(store, "r").await, ["dee"]);
-    assert_eq!(store.tombstones(&[], &stream("r"), None, 10).await, before);
+    assert_eq!(store.tombstones(&[], &starts, 10).await, before);
     assert_eq!(members(store, "other").await, ["ann"]);
     assert_eq!(load(store, "other").await.messages.len(), 2);
 }

@@ -81,6 +81,9 @@ cases! {
     ],
     backups: [
         streams_are_listed_whatever_the_archive_has_of_them,
+        streams_fit_until_one_reaches_the_size,
+        pages_of_many_streams_equal_single_pages,
+        the_last_messages_through_an_offset_skip_removed_ones,
         tombstones_are_paged_by_member,
         a_recall_finds_the_named_messages_and_users,
         a_recall_finds_a_change_to_any_message,

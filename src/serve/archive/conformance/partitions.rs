@@ -185,6 +185,9 @@ pub async fn every_read_checks_the_expected_sequences(store: Store<'_>) {
             store.page(&expected, &page, Side::Before(None)).await.err(),
             store.near(&expected, &room, 0, 1).await.err(),
             store.find(&expected, &room, &target).await.err(),
+            store.pages_after(&expected, &[], 1, 1).await.err(),
+            store.last_through(&expected, &[]).await.err(),
+            store.tombstones(&expected, &[], 1).await.err(),
         ];
         assert!(errors.iter().all(|one| *one == error), "{errors:?}");
     }

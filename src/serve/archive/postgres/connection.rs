@@ -47,12 +47,21 @@ const BEGIN_SNAPSHOT: &str = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY";
 ///   would mislead the planner.
 /// - A row security policy that would hide rows raises an error instead.
 pub(super) fn settings(statement_timeout: Duration) -> String {
-    format!(
-        "SET LOCAL statement_timeout = {}; SET LOCAL lock_timeout = {LOCK_TIMEOUT_MS};
-        SET LOCAL idle_in_transaction_session_timeout = '10s'; SET LOCAL tcp_user_timeout = '10s';
-        SET LOCAL enable_seqscan = off; SET LOCAL jit = off; SET LOCAL row_security = off",
-        statement_timeout.as_millis()
-    )
+    let settings = [
+        (
+            "statement_timeout",
+            &*statement_timeout.as_millis().to_string(),
+        ),
+        ("lock_timeout", &LOCK_TIMEOUT_MS.to_string()),
+        ("idle_in_transaction_session_timeout", "10s"),
+        ("tcp_user_timeout", "10s"),
+        ("enable_seqscan", "off"),
+        ("jit", "off"),
+        ("row_security", "off"),
+    ]
+    // This is `SET LOCAL`, but in one statement.
+    .map(|(name, value)| format!("pg_catalog.set_config('{name}', '{value}', true)"));
+    format!("SELECT {}", settings.join(", "))
 }
 
 /// Quotes `text` as an SQL string literal, for statements that cannot take parameters.

@@ -10,7 +10,7 @@ use rusqlite::Row;
 use super::messages;
 use super::sql::{Sql, number, text};
 use crate::columns::{self, decode_row, to_bigint};
-use crate::store::ArchiveResult;
+use crate::store::{ArchiveResult, ITEM_BYTES};
 
 pub(super) fn streams(
     sql: Sql<'_>,
@@ -40,6 +40,38 @@ pub(super) fn streams(
     }
     let first = names.iter().take(limit);
     first.map(|name| Ok(columns::stream_key(name)?)).collect()
+}
+
+pub(super) fn estimate_messages(sql: Sql<'_>) -> ArchiveResult<u64> {
+    let query = "SELECT coalesce(
+                     (SELECT max(serial) FROM messages) - (SELECT min(serial) FROM messages) + 1, 0)";
+    let count = sql.first(query, [], |row| number(row, 0))?;
+    Ok(count.unwrap_or(0))
+}
+
+pub(super) fn fitting(
+    sql: Sql<'_>,
+    streams: &[StreamKey],
+    bytes_max: usize,
+) -> ArchiveResult<usize> {
+    let sizes = "
+        SELECT 0
+        UNION ALL SELECT octet_length(body) + coalesce(octet_length(meta), 0)
+            + coalesce(octet_length(reactions), 0) FROM messages WHERE stream = ?1
+        UNION ALL SELECT coalesce(length(encoded), 0) FROM members WHERE room = ?2
+        UNION ALL SELECT length(encoded) FROM room_rows WHERE room = ?2";
+    let mut left = bytes_max as u64;
+    for (count, stream) in (1..).zip(streams) {
+        let (room, _) = columns::room_or_user(stream);
+        sql.each(sizes, (stream.full_name(), room), |row| {
+            left = left.saturating_sub(ITEM_BYTES as u64 + number(row, 0)?);
+            Ok(left > 0)
+        })?;
+        if left == 0 {
+            return Ok(count);
+        }
+    }
+    Ok(streams.len())
 }
 
 /// Reads a tombstone's [kind](columns::tombstone_key), user and version.

@@ -14,7 +14,7 @@ use ringpost_chat::features::archive_sync::Fence;
 use ringpost_chat::features::backup::recall::{RecallQuery, Recalled};
 use ringpost_chat::{
     ArchivedList, ArchivedRoom, Key, ListQuery, MessageName, MessageRecord, Millis, Number, Offset,
-    PageQuery, Position, Sequence, Version,
+    PageQuery, Position, Sequence, SortKey, Version,
 };
 use ringpost_cluster::ring::PartitionId;
 use ringpost_common::id::{RoomName, StreamKey, UserId};
@@ -347,15 +347,52 @@ impl Database {
         self.reading(expected, |sql| backup::streams(sql, after, limit))
     }
 
+    pub fn estimate_messages(&self) -> ArchiveResult<u64> {
+        self.reading(&[], backup::estimate_messages)
+    }
+
+    pub fn fitting(&self, streams: &[StreamKey], bytes_max: usize) -> ArchiveResult<usize> {
+        self.reading(&[], |sql| backup::fitting(sql, streams, bytes_max))
+    }
+
+    pub fn pages_after(
+        &self,
+        expected: Expected<'_>,
+        starts: &[(StreamKey, SortKey)],
+        count: usize,
+        bytes_max: usize,
+    ) -> ArchiveResult<Vec<(Vec<MessageRecord>, bool)>> {
+        self.reading(expected, |sql| {
+            starts
+                .iter()
+                .map(|(stream, key)| messages::page_after(sql, stream, *key, count, bytes_max))
+                .collect()
+        })
+    }
+
+    pub fn last_through(
+        &self,
+        expected: Expected<'_>,
+        ends: &[(StreamKey, Offset)],
+    ) -> ArchiveResult<Vec<Vec<MessageRecord>>> {
+        self.reading(expected, |sql| {
+            ends.iter()
+                .map(|(stream, through)| messages::last_through(sql, stream, *through))
+                .collect()
+        })
+    }
+
     pub fn tombstones(
         &self,
         expected: Expected<'_>,
-        stream: &StreamKey,
-        after: Option<&UserId>,
+        starts: &[(StreamKey, Option<UserId>)],
         limit: usize,
-    ) -> ArchiveResult<Vec<(Key, Version)>> {
+    ) -> ArchiveResult<Vec<Vec<(Key, Version)>>> {
         self.reading(expected, |sql| {
-            backup::tombstones(sql, stream, after, limit)
+            starts
+                .iter()
+                .map(|(stream, after)| backup::tombstones(sql, stream, after.as_ref(), limit))
+                .collect()
         })
     }
 

@@ -13,7 +13,10 @@ use rusqlite::{Row, params};
 use super::sql::{Sql, number, text};
 use crate::batch::{GapRow, MessageWrite, Removal};
 use crate::columns::{self, MessageColumns, to_bigint};
-use crate::store::{ArchiveResult, LOAD_BYTES_MAX, LOAD_MESSAGES_MAX, NUMBERS_MAX, Side};
+use crate::store::{
+    ArchiveResult, LOAD_BYTES_MAX, LOAD_MESSAGES_MAX, NEAR_ROWS, NUMBERS_MAX, RECEIPT_CANDIDATES,
+    Side,
+};
 
 /// The columns that [`read`] expects, followed by [`CONTENT`].
 const HEAD: &str = "sender, id, ts_ms, epoch, offset, version, number, is_caught_up, revision, \
@@ -21,8 +24,6 @@ const HEAD: &str = "sender, id, ts_ms, epoch, offset, version, number, is_caught
 const CONTENT: &str = "body, reactions, reactors";
 /// Replaces [`CONTENT`] if only a message's name and position matter.
 const NO_CONTENT: &str = "'null', NULL, NULL";
-/// Number of rows that [`near`] returns for each kind of offset.
-const NEAR_ROWS: usize = 100;
 
 /// Reads a message, and the size of its body and reactions in bytes.
 fn read(row: &Row<'_>) -> ArchiveResult<(MessageRecord, usize)> {
@@ -342,11 +343,66 @@ pub(super) fn page(
     query: &PageQuery,
     side: Side,
 ) -> ArchiveResult<(Vec<MessageRecord>, bool)> {
-    let stream = query.stream.full_name();
+    let count = match side {
+        Side::Before(_) => query.count,
+        Side::After(_) => query.later_count(),
+    };
+    nearest(
+        sql,
+        &query.stream,
+        side,
+        query.visible_from,
+        count,
+        query.bytes_max,
+    )
+}
+
+pub(super) fn page_after(
+    sql: Sql<'_>,
+    stream: &StreamKey,
+    key: SortKey,
+    count: usize,
+    bytes_max: usize,
+) -> ArchiveResult<(Vec<MessageRecord>, bool)> {
+    nearest(
+        sql,
+        stream,
+        Side::After(key),
+        Version::default(),
+        count,
+        bytes_max,
+    )
+}
+
+/// Returns up to `count + 1` messages on one side of a key, and whether there may be more.
+fn nearest(
+    sql: Sql<'_>,
+    stream: &StreamKey,
+    side: Side,
+    visible_from: Version,
+    count: usize,
+    bytes_max: usize,
+) -> ArchiveResult<(Vec<MessageRecord>, bool)> {
+    let stream = stream.full_name();
+    let (clause, numbers) = range(sql, &stream, side, visible_from, count + 1)?;
+    let Selected { records, bytes } = select(sql, &stream, clause, &numbers, bytes_max)?;
+    let may_have_more = records.len() > count || bytes >= bytes_max;
+    Ok((records, may_have_more))
+}
+
+/// Returns the clause that selects `limit` messages on one side of a key, and its parameters from
+/// `?2` on.
+fn range(
+    sql: Sql<'_>,
+    stream: &str,
+    side: Side,
+    visible_from: Version,
+    limit: usize,
+) -> ArchiveResult<(&'static str, [i64; 4])> {
     // Bounding the range skips the rows of an erased room that await the purge.
-    let erased = removed_through(sql, &stream, "")?.unwrap_or_default();
-    let lowest = query.visible_from.max(erased);
-    let (clause, key, count) = match side {
+    let erased = removed_through(sql, stream, "")?.unwrap_or_default();
+    let lowest = visible_from.max(erased);
+    let (clause, key) = match side {
         Side::Before(key) => (
             "AND (version, offset) < (?2, ?3) AND version >= ?4
              ORDER BY version DESC, offset DESC LIMIT ?5",
@@ -354,18 +410,37 @@ pub(super) fn page(
                 version: Version(u64::MAX),
                 offset: 0,
             }),
-            query.count,
         ),
         Side::After(key) => (
             "AND (version, offset) > (?2, ?3) AND +version >= ?4 ORDER BY version, offset LIMIT ?5",
             key,
-            query.later_count(),
         ),
     };
-    let numbers = [key.version.0, key.offset, lowest.0, count as u64 + 1].map(to_bigint);
-    let Selected { records, bytes } = select(sql, &stream, clause, &numbers, query.bytes_max)?;
-    let may_have_more = records.len() > count || bytes >= query.bytes_max;
-    Ok((records, may_have_more))
+    let numbers = [key.version.0, key.offset, lowest.0, limit as u64];
+    Ok((clause, numbers.map(to_bigint)))
+}
+
+pub(super) fn last_through(
+    sql: Sql<'_>,
+    stream: &StreamKey,
+    through: Offset,
+) -> ArchiveResult<Vec<MessageRecord>> {
+    let stream = stream.full_name();
+    let later = "SELECT version, offset FROM messages WHERE stream = ?1 AND offset > ?2
+                 ORDER BY offset LIMIT ?3";
+    let params = (&stream, to_bigint(through), to_bigint(NEAR_ROWS));
+    let later = sql.all(later, params, |row| {
+        let (version, offset) = (Version(number(row, 0)?), number(row, 1)?);
+        Ok(SortKey { version, offset })
+    })?;
+    let side = Side::Before(later.into_iter().min());
+    let (clause, [version, offset, lowest, limit]) =
+        range(sql, &stream, side, Version::default(), RECEIPT_CANDIDATES)?;
+    let query =
+        format!("SELECT {HEAD}, {NO_CONTENT} FROM kept_messages WHERE stream = ?1 {clause}");
+    sql.all(&query, (&stream, version, offset, lowest, limit), |row| {
+        Ok(read(row)?.0)
+    })
 }
 
 pub(super) fn near(

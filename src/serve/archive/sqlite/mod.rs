@@ -21,7 +21,7 @@ use ringpost_chat::features::archive_sync::Fence;
 use ringpost_chat::features::backup::recall::{RecallQuery, Recalled};
 use ringpost_chat::{
     ArchivedList, ArchivedRoom, Key, ListQuery, MessageName, MessageRecord, Number, Offset,
-    PageQuery, Position, Sequence, Version,
+    PageQuery, Position, Sequence, SortKey, Version,
 };
 use ringpost_cluster::ring::PartitionId;
 use ringpost_common::id::{RoomName, StreamKey, UserId};
@@ -279,16 +279,46 @@ impl ArchiveStore for SqliteStore {
         self.run(&self.readers, read).await
     }
 
+    async fn estimate_messages(&self) -> ArchiveResult<u64> {
+        self.run(&self.readers, |db| db.estimate_messages()).await
+    }
+
+    async fn fitting(&self, streams: &[StreamKey], bytes_max: usize) -> ArchiveResult<usize> {
+        let streams = streams.to_vec();
+        self.run(&self.readers, move |db| db.fitting(&streams, bytes_max))
+            .await
+    }
+
+    async fn pages_after(
+        &self,
+        expected: Expected<'_>,
+        starts: &[(StreamKey, SortKey)],
+        count: usize,
+        bytes_max: usize,
+    ) -> ArchiveResult<Vec<(Vec<MessageRecord>, bool)>> {
+        let (expected, starts) = (expected.to_vec(), starts.to_vec());
+        let read = move |db: &mut Database| db.pages_after(&expected, &starts, count, bytes_max);
+        self.run(&self.readers, read).await
+    }
+
+    async fn last_through(
+        &self,
+        expected: Expected<'_>,
+        ends: &[(StreamKey, Offset)],
+    ) -> ArchiveResult<Vec<Vec<MessageRecord>>> {
+        let (expected, ends) = (expected.to_vec(), ends.to_vec());
+        self.run(&self.readers, move |db| db.last_through(&expected, &ends))
+            .await
+    }
+
     async fn tombstones(
         &self,
         expected: Expected<'_>,
-        stream: &StreamKey,
-        after: Option<&UserId>,
+        starts: &[(StreamKey, Option<UserId>)],
         limit: usize,
-    ) -> ArchiveResult<Vec<(Key, Version)>> {
-        let (expected, stream, after) = (expected.to_vec(), stream.clone(), after.cloned());
-        let read =
-            move |db: &mut Database| db.tombstones(&expected, &stream, after.as_ref(), limit);
+    ) -> ArchiveResult<Vec<Vec<(Key, Version)>>> {
+        let (expected, starts) = (expected.to_vec(), starts.to_vec());
+        let read = move |db: &mut Database| db.tombstones(&expected, &starts, limit);
         self.run(&self.readers, read).await
     }
 

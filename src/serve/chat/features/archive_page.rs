@@ -6,6 +6,9 @@
 //!
 //! *Invariant:* the replica is read before the archive. A message leaves the feed only after it has
 //! been archived, so one that moves between the two reads is not missed.
+//!
+//! If the archive adds nothing to a page, the owner [remembers](ArchivePage::remember) that, and
+//! serves the next one from memory.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -18,6 +21,8 @@ use crate::features::history::{Served, fitting};
 use crate::model::{Entry, MessageName, MessageRecord, PageQuery, SortKey, Version};
 use crate::sender_tombstones::SenderTombstones;
 use crate::state::Replica;
+use crate::transaction::Transaction;
+use crate::transaction::verified::Baseline;
 
 /// The start of a forward page whose position has no later message.
 const AFTER_ALL: SortKey = SortKey {
@@ -76,6 +81,8 @@ pub struct ArchivePage {
     later: BTreeMap<SortKey, MessageRecord>,
     /// The newest archive row read after `target`, if the archive may have newer ones.
     later_read_to: Option<SortKey>,
+    /// The stream's state when it was read, until the feed or the archive adds something.
+    baseline: Option<Baseline>,
     /// See [`Served::top`].
     pub top: Position,
 }
@@ -101,6 +108,7 @@ impl ArchivePage {
                 }),
             later: BTreeMap::new(),
             later_read_to: None,
+            baseline: None,
             top: served.position(served.top()),
             query,
         };
@@ -303,8 +311,16 @@ impl ArchivePage {
         if self.target != Some(AFTER_ALL) {
             self.top = served.position(served.top());
         }
-        let Some(stream) = served.stream.filter(|_| self.unresolved_target().is_none()) else {
-            return Coverage::Incomplete;
+        let (replica, key) = (served.replica, &self.query.stream);
+        self.baseline = Some(Baseline::of(replica, key, served.committed));
+        let complete_from = served.owner.verified.complete_from(replica, key);
+        let complete_from = complete_from.filter(|_| served.is_synced() && self.search.is_none());
+        let has_all = complete_from.is_some_and(|from| from <= self.query.visible_from);
+        let stream = match served.stream {
+            _ if self.unresolved_target().is_some() => return Coverage::Incomplete,
+            None if has_all => return Coverage::Complete,
+            None => return Coverage::Incomplete,
+            Some(stream) => stream,
         };
         // A *recent* message is newer than everything that the stream has dropped, so a page that
         // starts with one has no gaps. A restored message may be older than its offset suggests.
@@ -342,9 +358,12 @@ impl ArchivePage {
             .first()
             .and_then(|record| stream.entry(record.position.offset));
         let is_contiguous = first.is_some_and(is_recent);
+        let is_verified = |entry: &Entry| complete_from.is_some_and(|from| entry.version >= from);
         // While the end bound is unresolved, we may have selected the wrong messages.
         if self.search.is_some() {
             Coverage::Incomplete
+        } else if has_all {
+            Coverage::Complete
         } else if self.query.is_forward {
             // Only the archive knows whether the stream has had an earlier life.
             if stream.has_dropped {
@@ -352,7 +371,9 @@ impl ArchivePage {
             } else {
                 Coverage::Usable
             }
-        } else if is_rest_hidden || first.is_some_and(is_after_last_loss) && more {
+        } else if is_rest_hidden
+            || first.is_some_and(|it| is_after_last_loss(it) || is_verified(it)) && more
+        {
             Coverage::Complete
         } else if is_contiguous && (more || shown.len() == self.query.count)
             || first.is_some() && !stream.has_dropped
@@ -361,6 +382,28 @@ impl ArchivePage {
         } else {
             Coverage::Incomplete
         }
+    }
+
+    /// Records that the stream has everything on this page, if it is a complete one with the newest
+    /// messages, and neither the feed nor the archive has added to it.
+    pub fn remember(&self, tx: &mut Transaction<'_>) {
+        let query = &self.query;
+        let is_newest = !query.is_forward && query.at.is_none() && query.around.is_none();
+        let Some(baseline) = self.baseline.filter(|_| is_newest) else {
+            return;
+        };
+        // Nothing has been compared before the last row that was read, or before a full page.
+        let oldest = self
+            .records
+            .keys()
+            .next()
+            .filter(|_| self.records.len() > query.count);
+        let unread = self.read_to.as_ref().max(oldest);
+        let from = unread.map_or(query.visible_from, |key| key.version.next());
+        let stream_count = tx.replica().streams().len();
+        tx.owner
+            .verified
+            .insert(&query.stream, baseline, from, stream_count);
     }
 
     /// Adds the messages that are waiting to be archived.
@@ -473,9 +516,10 @@ impl ArchivePage {
         }) = same_id.find(|entry| entry.version.is_within(dedupe_ms, version))
         {
             let key = SortKey { version, offset };
-            self.side(key)
-                .entry(key)
-                .and_modify(|known| _ = known.update(record));
+            let known = self.side(key).get_mut(&key);
+            if known.is_some_and(|known| known.update(record)) {
+                self.baseline = None;
+            }
             return;
         }
         let is_end = |end: &MessageRecord| end.is_same(record, dedupe_ms);
@@ -499,6 +543,7 @@ impl ArchivePage {
         {
             record.delete();
         }
+        self.baseline = None;
         self.insert(record);
     }
 

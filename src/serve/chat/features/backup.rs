@@ -38,6 +38,7 @@ use crate::model::{
 use crate::sender_tombstones::SenderTombstones;
 use crate::state::Replica;
 use crate::transaction::Transaction;
+use crate::transaction::verified::Verified;
 
 /// A restore waits while the feed is more than 1/8 full, which leaves the rest to live traffic and
 /// to the images that passivate the restored rooms.
@@ -302,6 +303,7 @@ fn bypass_memory(tx: &mut Transaction<'_>, saved: &mut SavedStream) -> Skipped {
             ..MessageRecord::new(saved.message, position, saved.version)
         };
         events::append(tx, stream, EventKind::Message(record));
+        tx.owner.verified = Verified::new(tx.replica().end());
         skipped.expired += u64::from(!tx.ctx.has_archive());
     }
 

@@ -120,6 +120,11 @@ impl Stream {
         self.entries.range(..self.index_after(offset))
     }
 
+    /// Returns the number of messages up to and including `offset`.
+    pub(crate) fn count_through(&self, offset: Offset) -> usize {
+        self.index_after(offset)
+    }
+
     /// Like [`Self::through`], but skips messages with a version below `visible_from`.
     pub fn visible(
         &self,

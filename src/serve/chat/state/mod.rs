@@ -15,6 +15,7 @@ pub(crate) mod chunk;
 pub(crate) mod feed;
 pub(crate) mod ids;
 pub(crate) mod rows;
+mod senders;
 mod snapshot;
 mod stream_map;
 pub(crate) mod streams;
@@ -26,7 +27,7 @@ mod unindexed;
 use std::sync::Arc;
 
 use ringpost_cluster::ring::PartitionId;
-use ringpost_common::id::StreamKey;
+use ringpost_common::id::{StreamKey, UserId};
 use ringpost_replication::{
     Applied, ChunkSpace, History, Millis, Offset, StateMachine, TransferStart,
 };
@@ -44,6 +45,7 @@ use crate::model::{
     Budget, ChangeStep, Consumer, Entry, Key, Message, MessageKey, MessageName, MessageRecord,
     Operation, Reactions, Reported, Row, Stream, Timeline, Version, Versioned,
 };
+use crate::state::senders::Senders;
 use crate::state::snapshot::OutgoingSnapshot;
 use crate::state::unindexed::Unindexed;
 
@@ -57,6 +59,8 @@ pub struct State {
     rows: Rows,
     ids: Ids,
     feed: Feed,
+    /// Every path that adds something to [`Self::sent`] must add its sender here.
+    senders: Senders,
     stubs: Stubs,
     sync: SyncState,
     unindexed: Unindexed,
@@ -160,6 +164,18 @@ impl State {
                 .map(move |(name, version, _)| (key, name.sender(), version))
         });
         stored.chain(reported).chain(deleted)
+    }
+
+    /// Returns `false` if [`Self::sent`] has nothing from this user, in constant time.
+    pub fn may_have_sent(&self, user: &UserId) -> bool {
+        self.senders.may_contain(user.as_str())
+    }
+
+    /// Forgets the senders who have nothing left, if there may be many.
+    fn trim_senders(&mut self) {
+        if self.senders.needs_rebuild() {
+            self.senders = Senders::new(self.sent().map(|(_, sender, _)| sender));
+        }
     }
 
     /// Returns the version for a new change, given the node's current `clock`.
@@ -300,6 +316,7 @@ impl State {
         }
         let mut entries = activation.entries.clone();
         for entry in &mut entries {
+            self.senders.add(&entry.message, entry.reactions());
             entry.set_rewritten_at(at);
             self.clock = self
                 .clock
@@ -331,6 +348,7 @@ impl State {
     }
 
     fn add_event(&mut self, offset: Offset, reported: &Reported) {
+        self.senders.add_event(&reported.event);
         for &consumer in &reported.consumers {
             self.feed.insert(FeedEntry {
                 consumer,
@@ -339,6 +357,7 @@ impl State {
             });
         }
         if let Some(event) = &reported.for_archive {
+            self.senders.add_event(event);
             self.feed.insert(FeedEntry {
                 consumer: Consumer::Archive,
                 offset,
@@ -353,6 +372,7 @@ impl State {
         entry.number = record.count.number;
         entry.set_reactions(record.reactions.clone(), 0, record.revision);
         entry.set_loaded_from(record.position);
+        self.senders.add(&record.message, &record.reactions);
         // A change must supersede all earlier states of the message, even if our clock is behind.
         self.clock = self.clock.max(record.version).max(record.revision);
         self.streams
@@ -389,6 +409,7 @@ impl State {
                 offset: step.offset,
             });
         }
+        self.senders.insert(step.change.from());
         self.streams.add_step(key, target, step, fits);
         fits
     }
@@ -406,6 +427,9 @@ impl State {
         // Messages that a tombstone spares get the next version, so the clock must include it.
         self.clock = self.clock.max(row.state.version.next());
         let room = (row.key == Key::Tally).then(|| row.stream.clone());
+        if let Key::Message(name) = &row.key {
+            self.senders.insert(name.sender());
+        }
         self.rows.set(row);
         if let Some(room) = room {
             self.streams
@@ -459,6 +483,13 @@ impl State {
 
     /// Adds the events, rows, streams and IDs of a chunk, and returns its `meta`.
     fn add_content(&mut self, now: Millis, chunk: Chunk) -> Option<SnapshotMeta> {
+        self.trim_senders();
+        for entry in &chunk.feed {
+            self.senders.add_event(&entry.event);
+        }
+        for entry in chunk.streams.iter().flat_map(|state| &state.entries) {
+            self.senders.add(&entry.message, entry.reactions());
+        }
         self.feed.extend(chunk.feed);
         for row in chunk.rows {
             self.set_row(row);
@@ -488,6 +519,7 @@ impl StateMachine for State {
             rows: Rows::new(budget),
             ids: Ids::new(budget),
             feed: Feed::new(budget),
+            senders: Senders::new([]),
             stubs: Stubs::new(budget),
             sync: SyncState::default(),
             unindexed: Unindexed::default(),
@@ -513,6 +545,7 @@ impl StateMachine for State {
             offset: at,
             history,
         } = applied;
+        self.trim_senders();
         if let Operation::Reported(reported) = operation {
             self.add_event(at, reported);
         }
@@ -536,6 +569,7 @@ impl StateMachine for State {
                 entry.number = count.number;
                 entry.set_reactions(reactions.clone(), 0, Version::default());
                 self.clock = self.clock.max(*version);
+                self.senders.add(message, reactions);
                 self.streams
                     .append(stream, entry, || self.rows.is_conversation(stream));
             }

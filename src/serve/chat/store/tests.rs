@@ -464,7 +464,7 @@ fn sender_tombstone_removes_only_earlier_messages_despite_clock_skew() {
     };
     assert!(world.sent.add(0, &tombstone));
     store.append(&ctx, &inbox, message("later"));
-    store.remove_sent(&ctx);
+    store.remove_sent(&ctx, &ctx.sent.all(0));
     let replica = store
         .partitions()
         .of(ctx.partition(&inbox))

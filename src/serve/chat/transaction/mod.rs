@@ -11,6 +11,7 @@ pub(crate) mod owner_state;
 mod reservations;
 pub(crate) mod room_use;
 mod undo;
+pub(crate) mod verified;
 pub(crate) mod view;
 
 use std::collections::VecDeque;

@@ -11,6 +11,7 @@ use crate::transaction::member_log::MemberLog;
 use crate::transaction::reservations::Reservations;
 use crate::transaction::room_use::RoomUse;
 use crate::transaction::undo::UndoLog;
+use crate::transaction::verified::Verified;
 
 /// A request to compact the message at `target` once the operation at `offset` has committed.
 #[derive(Debug)]
@@ -41,6 +42,7 @@ pub(crate) struct OwnerState {
     /// The offset of the last [flush](crate::features::archive_flush::flush).
     pub flushed: Offset,
     pub room_use: RoomUse,
+    pub verified: Verified,
     /// A room has been marked as wanted since the last sweep.
     pub wants_sweep: bool,
     /// When this partition's users may next ask for rooms to be passivated.
@@ -62,6 +64,7 @@ impl OwnerState {
             read_rooms: BTreeSet::new(),
             flushed: 0,
             room_use: RoomUse::new(),
+            verified: Verified::new(end),
             wants_sweep: false,
             shed_after_ms: 0,
         }

@@ -50,6 +50,11 @@ pub enum ArchiveRequest {
         cursor: Box<Cursor>,
         reply_to: Continuation,
     },
+    /// Serves [`SaveStreams`](ringpost_protocol::link::SaveStreams).
+    SaveStreams {
+        cursors: Vec<Cursor>,
+        reply_to: Continuation,
+    },
     /// Compares a part with the archive, and passes it to [`restore`](super::ArchivePort::restore).
     Restore {
         part: RestorePart,

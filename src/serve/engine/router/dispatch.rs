@@ -42,7 +42,7 @@ use ringpost_chat::features::{feed, room_index};
 use ringpost_chat::{
     Budget, Consumer, Journal, JournalRecord, Message, MessageKey, MessageRecord, Meta, Millis,
     PartitionSet, Position, Process, Replica, ReplicaMessage, Resume, SendCondition,
-    SenderTombstones, Served, State, Store,
+    SenderTombstone, SenderTombstones, Served, State, Store,
 };
 use ringpost_cluster::ring::PartitionId;
 use ringpost_cluster::ring::view::View;
@@ -88,7 +88,7 @@ use ringpost_protocol::link::commands::RunCommands;
 use ringpost_protocol::link::{
     CheckOnline, Compact, Compaction, Contents, Envelope, Evict, GetOwners, GiveUpRooms, Online,
     PeerId, PresenceState, ReadClock, Reindex, RelayCommand, RemoveMessages, Reply, ReplyBody,
-    Request, Routing, Traced, TrimFeed, UnderReplicated,
+    Request, Routing, SaveStreams, Traced, TrimFeed, UnderReplicated,
 };
 use ringpost_protocol::link::{DEFERRAL_MAX, MemoryPressure};
 use ringpost_replication::{LocalDisk, PART_BYTES, Partition, Replay, Shortfall, Transfers};
@@ -1498,9 +1498,7 @@ impl Router {
                 }
             }
             Request::SenderTombstones(tombstones) => {
-                if self.removals.merge_tombstones(&tombstones) {
-                    self.with_each_shard(|shard, ctx| shard.streams.remove_sent(ctx));
-                }
+                self.remove_sent(&self.removals.merge_tombstones(tombstones));
             }
             other => return self.handle(from, other, reply_to.into()),
         }
@@ -1602,6 +1600,15 @@ impl Router {
             GiveUpRooms::NAME => match (call.decode(), self.reserve_archive()) {
                 (Ok(GiveUpRooms), Some(permit)) => {
                     return permit.send(ArchiveRequest::GiveUp(then));
+                }
+                (result, _) => result.map(|_| Outcome::Busy.into()),
+            },
+            SaveStreams::NAME => match (call.decode(), self.reserve_archive()) {
+                (Ok(SaveStreams(cursors)), Some(permit)) => {
+                    return permit.send(ArchiveRequest::SaveStreams {
+                        cursors: cursors.into_iter().map(|cursor| cursor.0).collect(),
+                        reply_to: then,
+                    });
                 }
                 (result, _) => result.map(|_| Outcome::Busy.into()),
             },
@@ -2041,8 +2048,12 @@ impl Router {
         for (partition, eviction) in self.memory.evictions(now, &self.shards) {
             self.offer_to_owner(partition, eviction);
         }
-        if self.removals.tick(&self.shards, topology) {
-            self.with_each_shard(|shard, ctx| shard.streams.remove_sent(ctx));
+        self.remove_sent(&self.removals.tick(&self.shards, topology));
+    }
+
+    fn remove_sent(&self, tombstones: &[SenderTombstone]) {
+        if !tombstones.is_empty() {
+            self.with_each_shard(|shard, ctx| shard.streams.remove_sent(ctx, tombstones));
         }
     }
 

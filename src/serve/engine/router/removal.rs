@@ -7,9 +7,9 @@
 //! of request:
 //!
 //! - `Remove::Tombstone` writes one tombstone to one stream.
-//! - `Remove::Search` scans this node's partitions for streams that contain a sender's messages,
-//!   and writes a tombstone to each. It stops after about a millisecond, and the reply tells the
-//!   caller where to continue.
+//! - `Remove::Search` scans the partitions that may have a sender's messages, and writes a
+//!   tombstone to each stream that does. It stops after about a millisecond, and the reply tells
+//!   the caller where to continue.
 //!
 //! Each tombstone commits separately, so a removal is tracked as a set of *parts*: one for the
 //! request itself and one per stream. *Settling* a part records its outcome. The parts share a
@@ -185,6 +185,7 @@ impl Removals {
                 .partitions()
                 .of(partition)
                 .replica()
+                .filter(|replica| replica.may_have_sent(&mark.sender))
                 .into_iter()
                 .flat_map(|replica| replica.sent());
             let from_sender = sent
@@ -247,19 +248,19 @@ impl Removals {
         }
     }
 
-    /// Merges tombstones from a peer. Returns whether the shards must reapply the index.
-    pub(super) fn merge_tombstones(&self, tombstones: &[SenderTombstone]) -> bool {
+    /// Merges tombstones from a peer. Returns those that the shards must apply.
+    pub(super) fn merge_tombstones(
+        &self,
+        mut tombstones: Vec<SenderTombstone>,
+    ) -> Vec<SenderTombstone> {
         let now = millis(self.clock.since_start());
-        let mut must_reapply = false;
-        for mark in tombstones {
-            must_reapply |= self.sent.add(now, mark) || self.sent.is_searching(&mark.sender);
-        }
-        must_reapply
+        tombstones.retain(|mark| self.sent.add(now, mark) || self.sent.is_searching(&mark.sender));
+        tombstones
     }
 
     /// Expires old tombstones, and broadcasts those that came from partitions or from abandoned
-    /// searches. Returns whether the shards must reapply the index.
-    pub(super) fn tick(&self, shards: &Shards, topology: &Topology) -> bool {
+    /// searches. Returns those, which the shards must apply.
+    pub(super) fn tick(&self, shards: &Shards, topology: &Topology) -> Vec<SenderTombstone> {
         let now = millis(self.clock.since_start());
         self.sent.expire(now);
         let mut new = self.sent.take_abandoned(now);
@@ -269,7 +270,7 @@ impl Removals {
         for link in topology.links() {
             self.send_tombstones(link, &new);
         }
-        !new.is_empty()
+        new
     }
 }
 

@@ -377,6 +377,7 @@ impl Shard {
                 .complete_lookup(lookup.change, Err(Outcome::Busy)),
             ArchiveRequest::GiveUp(reply_to)
             | ArchiveRequest::Save { reply_to, .. }
+            | ArchiveRequest::SaveStreams { reply_to, .. }
             | ArchiveRequest::Restore { reply_to, .. }
             | ArchiveRequest::Import { reply_to, .. } => {
                 self.respond(ctx, reply_to, Outcome::Busy.into());

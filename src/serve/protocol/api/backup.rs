@@ -3,7 +3,7 @@
 
 use ringpost_chat::features::backup::extent::Extent;
 use ringpost_chat::features::import::{Imported, Portion};
-use ringpost_chat::{SavedStream, Skipped};
+use ringpost_chat::{Content, Cursor, SavedStream, Skipped};
 
 /// Maximum size of an encoded block, including its envelope. A block normally holds about 1 MiB,
 /// and exceeds that by at most one message.
@@ -22,7 +22,7 @@ pub struct BackupPage {
     pub block: Block,
     /// The cursor to pass as `after` in the next request, or `None` on the last page.
     pub next: Option<String>,
-    /// How much of the ring has been read, from 0 to 100.
+    /// About how much has been read, from 1 to 100, or 0 if that is unknown.
     pub percent: u32,
     /// Whether absent nodes may hold data that is missing from this page.
     pub may_lack: bool,
@@ -34,6 +34,37 @@ pub struct BackupPage {
     pub restored: Vec<u64>,
     /// `None` unless the request names a user.
     pub hidden: Option<Hidden>,
+}
+
+/// What [`BackupPage::next`] encodes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PageCursor {
+    pub cursor: Cursor,
+    /// The number of messages on the earlier pages.
+    pub messages_read: u64,
+    /// About how many messages the archive has, or 0 if that is unknown.
+    pub messages_estimated: u64,
+}
+
+impl PageCursor {
+    /// Returns the [`BackupPage::percent`] of the page before this cursor, in a cluster with this
+    /// many partitions.
+    pub fn percent(&self, partitions: u16) -> u32 {
+        let of_archive = match self.cursor.content {
+            Content::Memory => 0,
+            Content::All => 90,
+            Content::Conversations => 99,
+        };
+        let percent = match self.cursor.archived_stream() {
+            Some(_) if self.messages_estimated == 0 => return 0,
+            Some(_) => (of_archive * self.messages_read / self.messages_estimated).min(of_archive),
+            None => {
+                let passed = u64::from(self.cursor.partition.0);
+                of_archive + (100 - of_archive) * passed / u64::from(partitions)
+            }
+        };
+        percent.clamp(1, 99) as u32
+    }
 }
 
 /// What the access rules hide of a room from one of its members.

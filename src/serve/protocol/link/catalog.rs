@@ -4,6 +4,7 @@ use ringpost_chat::features::import::{CheckRooms, ImportRooms};
 use ringpost_common::rpc::RpcType;
 
 use super::MemoryPressure;
+use super::backup::SaveStreams;
 use super::cluster::{GetOwners, GiveUpRooms, ReadClock, Routing, UnderReplicated};
 use super::commands::RunCommands;
 use super::listeners::Announcement;
@@ -39,6 +40,7 @@ pub const RPCS: &[RpcType] = &[
     RpcType::of::<ReplaceSession>(),
     RpcType::of::<Routing>(),
     RpcType::of::<RunCommands>(),
+    RpcType::of::<SaveStreams>(),
     RpcType::of::<SessionCommand>(),
     RpcType::of::<TrimFeed>(),
     RpcType::of::<UnderReplicated>(),

@@ -23,6 +23,7 @@
 //! Every context accepted by [`Link::push`] is returned exactly once, by [`Link::reply`],
 //! [`Link::expire`], [`Link::connected`], [`Link::disconnected`] or [`Link::take_unsent`].
 
+mod backup;
 pub mod catalog;
 mod cluster;
 pub mod commands;
@@ -36,6 +37,7 @@ mod storage;
 use std::collections::VecDeque;
 use std::time::Instant;
 
+pub use self::backup::{Encoded, SAVED_STREAMS_MAX, SaveStreams};
 pub use self::cluster::{GetOwners, GiveUpRooms, LostRooms, ReadClock, Routing, UnderReplicated};
 pub use self::listeners::{Announcement, MemberDelta};
 pub use self::messages::{

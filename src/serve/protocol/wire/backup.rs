@@ -6,12 +6,29 @@ use ringpost_chat::{
     Bookmark, Content, Cursor, Part, Receipt, SavedMessage, SavedRow, SavedStream, Section,
     Skipped, SortKey,
 };
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 use super::field::{ensure, number, optional, required};
 use super::proto::backup_cursor::last_archived;
 use super::proto::{backup_cursor, backup_page, imported, restore_request, saved_row};
 use super::{Wire, WireError, proto};
-use crate::api::backup::{BackupPage, Block, Hidden, RestoreReply, RestoreRequest, RestoreStep};
+use crate::api::backup::{
+    BackupPage, Block, Hidden, PageCursor, RestoreReply, RestoreRequest, RestoreStep,
+};
+use crate::link::Encoded;
+
+impl<T: Wire<Proto: prost::Message> + Clone> Serialize for Encoded<T> {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        to.serialize_bytes(&self.0.clone().encode_to_vec())
+    }
+}
+
+impl<'de, T: Wire<Proto: prost::Message + Default>> Deserialize<'de> for Encoded<T> {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        let decoded = T::decode(<&[u8]>::deserialize(from)?);
+        decoded.map(Self).map_err(de::Error::custom)
+    }
+}
 
 impl Wire for SavedMessage {
     type Proto = proto::SavedMessage;
@@ -222,6 +239,7 @@ impl Wire for Cursor {
             content: self.content.into_proto(),
             partition: self.partition.into_proto(),
             after,
+            ..proto::BackupCursor::default()
         }
     }
 
@@ -246,6 +264,26 @@ impl Wire for Cursor {
             content: Wire::from_proto(proto.content)?,
             partition: Wire::from_proto(proto.partition)?,
             place,
+        })
+    }
+}
+
+impl Wire for PageCursor {
+    type Proto = proto::BackupCursor;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::BackupCursor {
+            messages_read: self.messages_read,
+            messages_estimated: self.messages_estimated,
+            ..self.cursor.into_proto()
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            messages_read: number(proto.messages_read)?,
+            messages_estimated: number(proto.messages_estimated)?,
+            cursor: Cursor::from_proto(proto)?,
         })
     }
 }

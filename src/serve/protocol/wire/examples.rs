@@ -42,10 +42,10 @@ use crate::client::{Recipient, Shared, StoredMessage, TransientMessages};
 use crate::inspect::{Inspection, RoomRange, TailRequest};
 use crate::link::{
     Announcement, Append, CheckOnline, ClientReport, Compact, Compaction, Contents, Delivery,
-    Envelope, Evict, GetOwners, ListAnnouncedUsers, ListClients, ListUsers, MemberDelta,
+    Encoded, Envelope, Evict, GetOwners, ListAnnouncedUsers, ListClients, ListUsers, MemberDelta,
     MemberReport, Online, PresenceState, ReadClock, Registration, Reindex, RelayCommand, Remove,
     RemoveMessages, Removed, ReplaceSession, Reply, ReplyBody, ReportScope, Request, Routing,
-    Traced, TrimFeed, UnderReplicated, Watch,
+    SaveStreams, Traced, TrimFeed, UnderReplicated, Watch,
 };
 
 const SESSION: SessionId = SessionId(0x0123_4567_89ab_cdef);
@@ -229,6 +229,7 @@ fn backups() -> Vec<(&'static str, Request)> {
         replaces: false,
         pending: None,
     };
+    let archived = Bookmark::Archived(inbox("bob"), ringpost_chat::Section::Rows(None));
     let checked = Portion {
         pending: Some(300),
         ..portion.clone()
@@ -242,11 +243,15 @@ fn backups() -> Vec<(&'static str, Request)> {
         ("save entries", save(Bookmark::Rows(entry))),
         ("restore", restore(saved_stream())),
         ("import", Request::call(ImportRooms(vec![portion]))),
+        (
+            "save streams",
+            Request::call(SaveStreams(vec![Encoded(cursor(archived))])),
+        ),
         ("check import", Request::call(CheckRooms(vec![checked]))),
     ]
 }
 
-fn backup_replies() -> [(&'static str, ReplyBody); 3] {
+fn backup_replies() -> [(&'static str, ReplyBody); 4] {
     let part = Part {
         streams: vec![saved_stream()],
         next: Some(cursor(Bookmark::Rows(None))),
@@ -264,6 +269,10 @@ fn backup_replies() -> [(&'static str, ReplyBody); 3] {
         ..Imported::default()
     };
     [
+        (
+            "saved streams",
+            ReplyBody::of::<SaveStreams>(vec![Some(Encoded(part.clone())), None]),
+        ),
         ("saved", ReplyBody::Saved(Box::new(part))),
         ("restored", ReplyBody::Restored(skipped)),
         (
@@ -764,7 +773,8 @@ pub fn replies() -> Vec<(&'static str, Reply)> {
         body,
     };
     let done = |body| reply(Outcome::Done, body);
-    let [saved, restored, imported] = backup_replies().map(|(name, body)| (name, done(body)));
+    let [saved_streams, saved, restored, imported] =
+        backup_replies().map(|(name, body)| (name, done(body)));
     let bare = OUTCOMES.map(|(name, outcome)| (name, reply(outcome, ReplyBody::None)));
     let registered = |recovered, checks_members| {
         done(ReplyBody::Registered {
@@ -826,6 +836,7 @@ pub fn replies() -> Vec<(&'static str, Reply)> {
             known(Vec::new(), Some(inbox_report())),
         ),
         saved,
+        saved_streams,
         restored,
         imported,
         ("node", done(node_report())),

@@ -7,12 +7,13 @@ use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
 use super::messages::{self, COLUMNS, CONTENT, IS_KEPT};
-use super::{DatabaseResult, number};
+use super::{AVOID_SORTS, DatabaseResult, number, result_for};
 use crate::columns::{self, decode_row, to_bigint};
 use crate::postgres::connection::{Connection, Parameters};
+use crate::store::ITEM_BYTES;
 
-/// The tombstones among the rows of the room `$2`, except for its memberships.
-const REMOVED_ROWS: &str = "SELECT encoded FROM ringpost_rows WHERE room = $2 AND is_tombstone";
+/// Up to this many messages are counted, because statistics may not cover a new table yet.
+const COUNTED_MAX: usize = 100_000;
 
 pub(super) async fn streams(
     connection: &Connection,
@@ -49,13 +50,69 @@ pub(super) async fn streams(
     rows.iter().map(stream).collect()
 }
 
+pub(super) async fn estimate_messages(connection: &Connection) -> DatabaseResult<u64> {
+    let statement = format!(
+        "SELECT greatest(count(*), CASE WHEN count(*) = {COUNTED_MAX} THEN (
+            SELECT sum(reltuples::bigint) FROM pg_class WHERE relkind = 'r' AND oid IN (
+                SELECT 'ringpost_messages'::regclass
+                UNION ALL SELECT relid FROM pg_partition_tree('ringpost_messages'))) END
+        )::bigint AS messages
+        FROM (SELECT FROM ringpost_messages LIMIT {COUNTED_MAX}) AS counted"
+    );
+    let rows = connection.query(&statement, &[]).await?;
+    number(rows.first().ok_or(columns::InvalidRow)?, "messages")
+}
+
+pub(super) async fn fitting(
+    connection: &Connection,
+    streams: &[StreamKey],
+    bytes_max: usize,
+) -> DatabaseResult<usize> {
+    // Each order is that of an index, which keeps the planner from scanning the table.
+    let [messages, members, rows] = [
+        "octet_length(body) + coalesce(octet_length(meta), 0) + coalesce(octet_length(reactions), 0)
+            FROM ringpost_messages WHERE stream = $1[taken + 1] ORDER BY version",
+        "coalesce(octet_length(encoded), 0)
+            FROM ringpost_members WHERE room = $2[taken + 1] ORDER BY member",
+        "octet_length(encoded) FROM ringpost_rows WHERE room = $2[taken + 1] ORDER BY key",
+    ]
+    .map(|sizes| {
+        format!(
+            "(SELECT coalesce(sum({ITEM_BYTES} + size), 0)
+            FROM (SELECT {sizes} LIMIT $3 / {ITEM_BYTES} + 1) AS items (size))"
+        )
+    });
+    let statement = format!(
+        "WITH RECURSIVE totals (taken, bytes) AS (
+            SELECT 0, 0::bigint UNION ALL
+            SELECT taken + 1, bytes + {ITEM_BYTES} + {messages} + {members} + {rows} FROM totals
+            WHERE taken < cardinality($1) AND bytes < $3)
+        SELECT max(taken)::bigint AS taken FROM totals"
+    );
+    let names: Vec<_> = streams.iter().map(StreamKey::full_name).collect();
+    let rooms: Vec<_> = streams
+        .iter()
+        .map(|it| columns::room_or_user(it).0)
+        .collect();
+    let parameters: &Parameters<'_> = &[
+        (&names, Type::TEXT_ARRAY),
+        (&rooms, Type::TEXT_ARRAY),
+        (&to_bigint(bytes_max), Type::INT8),
+    ];
+    let [_, rows] = connection
+        .snapshot([AVOID_SORTS, &statement], parameters)
+        .await?;
+    let taken = number(rows.first().ok_or(columns::InvalidRow)?, "taken")?;
+    Ok(usize::try_from(taken).map_err(|_| columns::InvalidRow)?)
+}
+
 /// Reads a tombstone's [kind](columns::tombstone_key), user and version.
 fn tombstone(row: &Row) -> DatabaseResult<(Key, Version)> {
     let key = columns::tombstone_key(row.try_get("kind")?, row.try_get("name")?)?;
     Ok((key, Version(number(row, "version")?)))
 }
 
-/// Reads one of [`REMOVED_ROWS`].
+/// Reads a tombstone in `ringpost_rows`.
 fn removed_row(row: &Row) -> DatabaseResult<(Key, Version)> {
     let row = decode_row(row.try_get("encoded")?)?;
     Ok((row.key, row.state.version))
@@ -63,36 +120,52 @@ fn removed_row(row: &Row) -> DatabaseResult<(Key, Version)> {
 
 pub(super) async fn tombstones(
     connection: &Connection,
-    stream: &StreamKey,
-    after: Option<&UserId>,
+    starts: &[(StreamKey, Option<UserId>)],
     limit: usize,
-) -> DatabaseResult<Vec<(Key, Version)>> {
-    let removals = "
-        SELECT * FROM (
+) -> DatabaseResult<Vec<Vec<(Key, Version)>>> {
+    let [removals, rows, members] = [
+        "SELECT * FROM (
             SELECT 'messages' AS kind, sender AS name, version FROM ringpost_removals
-            WHERE stream = $1
+            WHERE stream = s.stream
             UNION ALL SELECT 'sent', '', version FROM ringpost_removals
-            WHERE stream = '' AND sender = $3
-            UNION ALL SELECT 'rooms', '', version FROM ringpost_erased_users WHERE member = $3
-        ) AS removals WHERE $4 = ''";
-    let rows = format!("{REMOVED_ROWS} AND $4 = ''");
-    let members = "
-        SELECT 'member' AS kind, member AS name, version FROM ringpost_members
-        WHERE room = $2 AND member > $4 AND encoded IS NULL ORDER BY member LIMIT $5";
-    let (room, user) = columns::room_or_user(stream);
+            WHERE stream = '' AND sender = s.inbox
+            UNION ALL SELECT 'rooms', '', version FROM ringpost_erased_users WHERE member = s.inbox
+        ) AS removals WHERE s.after = ''",
+        "SELECT encoded FROM ringpost_rows WHERE room = s.room AND is_tombstone AND s.after = ''",
+        "SELECT 'member' AS kind, member AS name, version FROM ringpost_members
+        WHERE room = s.room AND member > s.after AND encoded IS NULL ORDER BY member LIMIT $5",
+    ]
+    .map(|query| {
+        format!(
+            "SELECT place, found.*
+            FROM unnest($1, $2, $3, $4) WITH ORDINALITY AS s (stream, room, inbox, after, place),
+                LATERAL ({query} OFFSET 0) AS found"
+        )
+    });
+    let streams = starts.iter().map(|(stream, _)| stream);
+    let names: Vec<_> = streams.clone().map(StreamKey::full_name).collect();
+    let (rooms, inboxes): (Vec<_>, Vec<_>) = streams.map(columns::room_or_user).unzip();
+    let users = starts.iter().map(|(_, after)| after.as_ref());
+    let users: Vec<_> = users
+        .map(|after| after.map_or("", UserId::as_str))
+        .collect();
     let parameters: &Parameters<'_> = &[
-        (&stream.full_name(), Type::TEXT),
-        (&room, Type::TEXT),
-        (&user, Type::TEXT),
-        (&after.map_or("", UserId::as_str), Type::TEXT),
+        (&names, Type::TEXT_ARRAY),
+        (&rooms, Type::TEXT_ARRAY),
+        (&inboxes, Type::TEXT_ARRAY),
+        (&users, Type::TEXT_ARRAY),
         (&to_bigint(limit), Type::INT8),
     ];
-    let [removals, rows, members] = connection
-        .snapshot([removals, &rows, members], parameters)
+    let [_, removals, rows, members] = connection
+        .snapshot([AVOID_SORTS, &removals, &rows, &members], parameters)
         .await?;
-    let others = removals.iter().map(tombstone);
-    let others = others.chain(rows.iter().map(removed_row));
-    others.chain(members.iter().map(tombstone)).collect()
+    let mut all = vec![Vec::new(); starts.len()];
+    let found = removals.iter().map(|row| (row, tombstone(row)));
+    let found = found.chain(rows.iter().map(|row| (row, removed_row(row))));
+    for (row, tombstone) in found.chain(members.iter().map(|row| (row, tombstone(row)))) {
+        result_for(&mut all, row)?.push(tombstone?);
+    }
+    Ok(all)
 }
 
 /// The columns of the three tables that [`recall`] passes to its statements. `place` is the
@@ -207,12 +280,4 @@ pub(super) async fn recall(
         result_for(&mut all, row)?.add_tombstone(key, version);
     }
     Ok(all)
-}
-
-/// Returns the result that a row's `place` refers to.
-fn result_for<'a>(all: &'a mut [Recalled], row: &Row) -> DatabaseResult<&'a mut Recalled> {
-    let index = usize::try_from(row.try_get::<_, i64>("place")? - 1).ok();
-    Ok(index
-        .and_then(|index| all.get_mut(index))
-        .ok_or(columns::InvalidRow)?)
 }

@@ -22,7 +22,7 @@ use ringpost_chat::features::archive_sync::Fence;
 use ringpost_chat::features::backup::recall::{RecallQuery, Recalled};
 use ringpost_chat::{
     ArchivedList, ArchivedRoom, Key, ListQuery, MessageName, MessageRecord, Number, Offset,
-    PageQuery, Position, Sequence, Version,
+    PageQuery, Position, Sequence, SortKey, Version,
 };
 use ringpost_cluster::ring::PartitionId;
 use ringpost_common::id::{RoomName, StreamKey, UserId};
@@ -33,7 +33,7 @@ use super::connection::{Connection, DatabaseError};
 use super::pool::Pool;
 use super::schema::Database;
 use crate::batch::Batch;
-use crate::columns::{from_bigint, to_bigint};
+use crate::columns::{InvalidRow, from_bigint, to_bigint};
 use crate::ownership::{Claim, Owner};
 use crate::store::{Expected, LoadQuery, Side, Survey, Written};
 use crate::{ArchiveError, ArchiveResult, ArchiveStore, READ_CONNECTIONS, READ_TIMEOUT};
@@ -42,6 +42,10 @@ use crate::{ArchiveError, ArchiveResult, ArchiveStore, READ_CONNECTIONS, READ_TI
 const WRITE_CONNECTIONS: usize = 3;
 /// Timeout for a batch, or for one step of a purge.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Makes the following queries read their pages in index order. The planner would otherwise sort
+/// all rows of a user or room that its statistics consider small.
+const AVOID_SORTS: &str = "SET LOCAL enable_sort = off";
 
 type DatabaseResult<T> = Result<T, DatabaseError>;
 
@@ -146,6 +150,23 @@ impl From<DatabaseError> for ArchiveError {
 /// Reads a column that holds an offset, version, time or count.
 fn number(row: &Row, column: &str) -> DatabaseResult<u64> {
     Ok(from_bigint(row.try_get(column)?)?)
+}
+
+/// Divides rows among `count` queries by their column `place`, which counts from 1.
+fn by_place(rows: impl IntoIterator<Item = Row>, count: usize) -> DatabaseResult<Vec<Vec<Row>>> {
+    let mut all = vec![Vec::new(); count];
+    for row in rows {
+        result_for(&mut all, &row)?.push(row);
+    }
+    Ok(all)
+}
+
+/// Returns the result that a row's `place` refers to.
+fn result_for<'a, T>(all: &'a mut [T], row: &Row) -> DatabaseResult<&'a mut T> {
+    let index = usize::try_from(row.try_get::<_, i64>("place")? - 1).ok();
+    Ok(index
+        .and_then(|index| all.get_mut(index))
+        .ok_or(InvalidRow)?)
 }
 
 #[async_trait]
@@ -344,15 +365,49 @@ impl ArchiveStore for PostgresStore {
         .await
     }
 
+    async fn estimate_messages(&self) -> ArchiveResult<u64> {
+        self.read(&[], backup::estimate_messages).await
+    }
+
+    async fn fitting(&self, streams: &[StreamKey], bytes_max: usize) -> ArchiveResult<usize> {
+        self.read(&[], async |connection| {
+            backup::fitting(connection, streams, bytes_max).await
+        })
+        .await
+    }
+
+    async fn pages_after(
+        &self,
+        expected: Expected<'_>,
+        starts: &[(StreamKey, SortKey)],
+        count: usize,
+        bytes_max: usize,
+    ) -> ArchiveResult<Vec<(Vec<MessageRecord>, bool)>> {
+        self.read(expected, async |connection| {
+            messages::pages_after(connection, starts, count, bytes_max).await
+        })
+        .await
+    }
+
+    async fn last_through(
+        &self,
+        expected: Expected<'_>,
+        ends: &[(StreamKey, Offset)],
+    ) -> ArchiveResult<Vec<Vec<MessageRecord>>> {
+        self.read(expected, async |connection| {
+            messages::last_through(connection, ends).await
+        })
+        .await
+    }
+
     async fn tombstones(
         &self,
         expected: Expected<'_>,
-        stream: &StreamKey,
-        after: Option<&UserId>,
+        starts: &[(StreamKey, Option<UserId>)],
         limit: usize,
-    ) -> ArchiveResult<Vec<(Key, Version)>> {
+    ) -> ArchiveResult<Vec<Vec<(Key, Version)>>> {
         self.read(expected, async |connection| {
-            backup::tombstones(connection, stream, after, limit).await
+            backup::tombstones(connection, starts, limit).await
         })
         .await
     }

@@ -9,16 +9,12 @@ use ringpost_common::id::{RoomName, StreamKey, UserId};
 use tokio_postgres::types::Type;
 
 use super::messages::{self, COLUMNS, CONTENT, IS_KEPT, OFFSET};
-use super::{DatabaseResult, number};
+use super::{AVOID_SORTS, DatabaseResult, number};
 use crate::columns::{InvalidRow, ROOM_DATA_KEY, decode_row, to_bigint};
 use crate::postgres::connection::{Connection, Parameters};
 use crate::store::{
     LIST_BYTES_MAX, LOAD_BYTES_MAX, LOAD_MESSAGES_MAX, LOAD_TOMBSTONES_MAX, LoadQuery, UNLISTED_MAX,
 };
-
-/// Makes the following queries read their pages in index order. The planner would otherwise sort
-/// all rows of a user or room that its statistics consider small.
-const AVOID_SORTS: &str = "SET LOCAL enable_sort = off";
 
 pub(super) fn room_name(name: &str) -> Result<RoomName, InvalidRow> {
     RoomName::new(name).map_err(|_| InvalidRow)

@@ -27,9 +27,9 @@ use crate::transaction::View;
 
 /// Maximum number of tombstones per portion.
 const PORTION_TOMBSTONES: usize = 256;
-/// Maximum number of [unresolved](ArchivedPart::unresolved) offsets per part. Each takes two
-/// queries, and all must finish within the timeout of one read.
-const UNRESOLVED_MAX: usize = 8;
+/// Maximum number of [unresolved](ArchivedPart::unresolved) offsets per part. Each takes two index
+/// scans, and all must finish within the timeout of one read.
+const UNRESOLVED_MAX: usize = 64;
 
 /// Returns the response to [`Bookmark::Backlog`], which has no `next` once the wait is over.
 ///
@@ -97,9 +97,9 @@ impl ArchivedPart {
         self.section.clone().filter(|_| !self.is_full)
     }
 
-    /// Returns an offset that the caller must [resolve](Self::resolve) before it finishes the part.
-    pub fn unresolved(&self) -> Option<Offset> {
-        self.unresolved.keys().next().copied()
+    /// Returns the offsets that the caller must [resolve](Self::resolve) before it finishes the part.
+    pub fn unresolved(&self) -> impl Iterator<Item = Offset> {
+        self.unresolved.keys().copied()
     }
 
     /// Adds the receipts that end at `marked`, given the archive's last few messages up to that

@@ -176,6 +176,24 @@ pub struct Cursor {
     pub place: Bookmark,
 }
 
+impl Cursor {
+    /// Returns whether this is the start of a partition or of an archived stream.
+    pub fn is_at_start(&self) -> bool {
+        match &self.place {
+            Bookmark::Archived(_, section) => *section == Section::first(self.content),
+            place => *place == Bookmark::Start,
+        }
+    }
+
+    /// Returns the archived stream that this is in.
+    pub fn archived_stream(&self) -> Option<&StreamKey> {
+        match &self.place {
+            Bookmark::Archived(stream, _) => Some(stream),
+            _ => None,
+        }
+    }
+}
+
 /// An owner's response to a [`Cursor`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Part {

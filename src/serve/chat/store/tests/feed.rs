@@ -320,7 +320,8 @@ fn removing_a_sender_redacts_text_held_only_by_the_feed() {
         remaining_ms: 1,
     };
     node.world.sent.add(0, &tombstone);
-    node.store.remove_sent(&node.world.context());
+    let ctx = node.world.context();
+    node.store.remove_sent(&ctx, &ctx.sent.all(0));
     node.world.sent = SenderTombstones::default();
     assert_eq!(
         node.take_webhooks(&room())[..2],

@@ -215,7 +215,8 @@ fn changes_to_archived_messages_count_toward_the_quota_until_removed() {
             remaining_ms: 1_000_000,
         };
         node.world.sent.add(0, &tombstone);
-        node.store.remove_sent(&node.world.context());
+        let ctx = node.world.context();
+        node.store.remove_sent(&ctx, &ctx.sent.all(0));
         // The ids go with the dedupe window.
         node.advance(60);
         let (eve, _) = open("m", "1").charge();
