@@ -242,13 +242,19 @@ fn delete_earlier_namesakes(sql: Sql<'_>, name: [&str; 3]) -> ArchiveResult<()> 
         .try_for_each(|serial| index_reactors(sql, serial))
 }
 
-/// Makes the `reactors` table match a message's column.
+/// Makes the `reactors` table match a message's column. It writes only the rows that differ, because
+/// each is on another page of the index by user.
 fn index_reactors(sql: Sql<'_>, serial: i64) -> ArchiveResult<()> {
-    sql.run("DELETE FROM reactors WHERE message = ?1", [serial])?;
+    sql.run(
+        "DELETE FROM reactors WHERE message = ?1 AND user NOT IN (
+             SELECT key FROM json_each((SELECT reactors FROM messages WHERE serial = ?1)))",
+        [serial],
+    )?;
     sql.run(
         "INSERT INTO reactors (message, user, stream, version)
          SELECT serial, reactor.key, stream, reactor.value
-         FROM messages, json_each(messages.reactors) AS reactor WHERE serial = ?1",
+         FROM messages, json_each(messages.reactors) AS reactor WHERE serial = ?1
+         ON CONFLICT DO UPDATE SET version = excluded.version WHERE version <> excluded.version",
         [serial],
     )?;
     Ok(())

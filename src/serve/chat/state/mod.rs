@@ -163,7 +163,8 @@ impl State {
                 .deleted(key)
                 .map(move |(name, version, _)| (key, name.sender(), version))
         });
-        stored.chain(reported).chain(deleted)
+        let all = stored.chain(reported).chain(deleted);
+        all.inspect(|(_, sender, _)| debug_assert!(self.senders.may_contain(sender)))
     }
 
     /// Returns `false` if [`Self::sent`] has nothing from this user, in constant time.

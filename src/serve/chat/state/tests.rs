@@ -86,6 +86,24 @@ fn empty_stream_keeps_its_low_watermark_until_the_default_replaces_it() {
 }
 
 #[test]
+fn knows_its_senders_and_forgets_those_who_have_nothing_left() {
+    let mut replica = replica();
+    let user = |number: usize| UserId::new(&format!("u{number}")).unwrap();
+    for number in 0..1000 {
+        let message = Message::new(&user(number), "m", "1", 0, false);
+        let offsets = vec![replica.apply(0, &appending(message))];
+        assert!(replica.may_have_sent(&user(number)));
+        let stream = room("a");
+        replica.apply(0, &Operation::Evict { stream, offsets });
+    }
+    for replica in [&replica, &duplicate(&replica)] {
+        assert!(replica.may_have_sent(&UserId::new("alice").unwrap()));
+        let known = (0..1000).filter(|number| replica.may_have_sent(&user(*number)));
+        assert!(known.count() < 100);
+    }
+}
+
+#[test]
 fn detects_duplicates_until_their_id_expires() {
     let mut replica = replica();
     remove(&mut replica, 2);

@@ -118,3 +118,40 @@ pub struct RestoreReply {
     /// The result for each portion of an import.
     pub imported: Vec<Imported>,
 }
+
+#[cfg(test)]
+mod tests {
+    use ringpost_chat::{Bookmark, Section};
+    use ringpost_cluster::ring::PartitionId;
+    use ringpost_common::id::{StreamKey, UserId};
+
+    use super::*;
+
+    #[test]
+    fn progress_rises_through_the_archive_and_the_partitions() {
+        let inbox = StreamKey::Inbox(UserId::new("ann").unwrap());
+        let archived = Bookmark::Archived(inbox, Section::Rows(None));
+        for (content, place, messages_read, messages_estimated, expected) in [
+            (Content::All, &archived, 5, 0, 0),
+            (Content::All, &archived, 0, 10, 1),
+            (Content::All, &archived, 5, 10, 45),
+            (Content::All, &archived, 50, 10, 90),
+            (Content::All, &Bookmark::Start, 5, 10, 95),
+            (Content::Conversations, &archived, 50, 10, 99),
+            (Content::Memory, &Bookmark::Start, 5, 0, 50),
+        ] {
+            let cursor = Cursor {
+                backup: 1,
+                content,
+                partition: PartitionId(8),
+                place: place.clone(),
+            };
+            let next = PageCursor {
+                cursor,
+                messages_read,
+                messages_estimated,
+            };
+            assert_eq!(next.percent(16), expected, "{next:?}");
+        }
+    }
+}

@@ -188,7 +188,7 @@ fn messages_with_meta() -> [(&'static str, Request); 2] {
     ]
 }
 
-fn cursor(place: Bookmark) -> Cursor {
+pub fn cursor(place: Bookmark) -> Cursor {
     Cursor {
         backup: u64::MAX,
         content: Content::Memory,

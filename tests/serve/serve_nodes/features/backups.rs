@@ -261,8 +261,8 @@ fn a_backup_and_an_export_keep_the_receipts_of_messages_that_have_left_memory() 
     let short = ["--passivate-after=200ms", "--max-conversation-messages=100"];
     let old = with_archive(&short);
     let mut expected = mark_in_every_way(&old.nodes[0], 900);
-    // Each of these takes a query, and together they take more than one part.
-    for number in 100..120 {
+    // Together, these take more than one part.
+    for number in 100..170 {
         let (user, id) = (format!("u{number}"), format!("m{number}"));
         add_members(&old.nodes[0], "r", std::slice::from_ref(&user));
         mark(&old.nodes[0], &user, &id);

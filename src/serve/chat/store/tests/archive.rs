@@ -4,8 +4,10 @@ mod backlog;
 mod counts;
 mod database;
 mod indexes;
+mod pages;
 mod passivation;
 mod replicas;
+mod restores;
 mod sync;
 
 use ringpost_replication::Log;

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use ringpost_chat::features::room_data::ReadRoomData;
 use ringpost_chat::features::room_index::IndexPage;
 use ringpost_chat::{
-    COMMANDS, Consumer, Data, FeedTrim, Key, Message, MessageName, Meta, ROOM_DATA_BYTES_MAX,
-    StreamHistory, TableKey,
+    Bookmark, COMMANDS, Consumer, Data, FeedTrim, Key, Message, MessageName, Meta,
+    ROOM_DATA_BYTES_MAX, Section, StreamHistory, TableKey,
 };
 use ringpost_cluster::ring::{PartitionId, Partitions};
 use ringpost_common::id::RoomName;
@@ -18,8 +18,10 @@ use crate::client::Messages;
 use crate::client::presence::{Profile, ProfileFields};
 use crate::link::catalog::RPCS;
 use crate::link::commands::{BATCH_COMMANDS_MAX, RunCommands};
-use crate::link::{ReadClock, ReplyBody, Request};
-use crate::wire::examples::{history, message_change, position, replies, requests};
+use crate::link::{Encoded, ReadClock, ReplyBody, Request, SAVED_STREAMS_MAX, SaveStreams};
+use crate::wire::examples::{
+    cursor, history, message_change, position, replies, requests, saved_stream,
+};
 
 /// Returns every RPC and command, except for those of the messaging crate, which tests its own.
 fn rpcs() -> impl Iterator<Item = RpcType> {
@@ -103,6 +105,14 @@ fn invalid_command_batches_are_rejected() {
     assert!(!batch(&command, BATCH_COMMANDS_MAX + 1, 0));
     assert!(!batch(&command, 1, 1 << 53));
     assert!(!batch(&Call::new(ReadClock), 1, 0), "it has no stream");
+}
+
+#[test]
+fn only_archived_streams_are_saved_together() {
+    let save = |place, count| is_accepted(SaveStreams(vec![Encoded(cursor(place)); count]));
+    let archived = Bookmark::Archived(saved_stream().stream, Section::Rows(None));
+    assert!(save(archived.clone(), SAVED_STREAMS_MAX));
+    assert!(!save(archived, SAVED_STREAMS_MAX + 1) && !save(Bookmark::Start, 1));
 }
 
 #[test]

@@ -85,6 +85,10 @@ impl Database {
         self.is_loss_accepted = true;
     }
 
+    pub fn newest_first(&self) -> Vec<MessageRecord> {
+        self.messages.values().rev().cloned().collect()
+    }
+
     pub fn load(&self) -> ArchivedRoom {
         let is_removed = |record: &MessageRecord| {
             let keys = [Key::Messages, Key::MessagesFrom(record.message.sender())];
