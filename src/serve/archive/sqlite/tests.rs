@@ -9,7 +9,7 @@ use rusqlite::{Connection, StatementStatus};
 use super::lists::{PAGE, UNLISTED, UNREAD};
 use super::{Database, SqliteStore};
 use crate::conformance::fixtures::{
-    history, list_query, list_row, message, messages, name, numbered, purge, removal, row, rows,
+    history, list_query, list_row, message, messages, name, numbered, purge, reactions, removal, row, rows,
     save, tally, write,
 };
 use crate::store::ArchiveStore as _;
@@ -59,6 +59,28 @@ async fn stores_that_share_a_file_have_the_same_id_and_data() {
         write(&second, each([2, 4, 6]))
     );
     assert_eq!(history(&second, "r").await, numbered(1..=6));
+}
+
+#[tokio::test]
+async fn a_changed_reaction_writes_only_its_own_index_row() {
+    let temp = TempStore::new();
+    let names: Vec<_> = (0..100).map(|number| format!("u{number}")).collect();
+    let reacted = |users: &[String], revision| {
+        let all: Vec<_> = users.iter().map(|user| (user.as_str(), 2)).collect();
+        let mut record = message("ann", "1", "1", 1);
+        (record.reactions, record.revision) = (reactions(&all), Version(revision));
+        [messages("r", [record])]
+    };
+    write(&temp.store, reacted(&names[..99], 2)).await;
+    let observer = Connection::open(&temp.file).unwrap();
+    let log = "CREATE TABLE log (user);
+        CREATE TRIGGER added AFTER INSERT ON reactors BEGIN INSERT INTO log VALUES (new.user); END;
+        CREATE TRIGGER kept AFTER UPDATE ON reactors BEGIN INSERT INTO log VALUES (new.user); END;
+        CREATE TRIGGER gone AFTER DELETE ON reactors BEGIN INSERT INTO log VALUES (old.user); END";
+    observer.execute_batch(log).unwrap();
+    write(&temp.store, reacted(&names[1..], 3)).await;
+    let written = observer.query_row("SELECT group_concat(user) FROM log", [], |row| row.get(0));
+    assert_eq!(written, Ok("u0,u99".to_owned()));
 }
 
 #[test]
