@@ -39,7 +39,7 @@ use super::batch::Batch;
 use super::permits::{PermitError, Permits};
 use super::shared::Shared;
 use super::store::{
-    ACCOUNT, ArchiveError, ArchiveResult, Expected, LoadQuery, Side, UNLISTED_MAX, check_complete,
+    ACCOUNT, ArchiveError, Expected, LoadQuery, Side, UNLISTED_MAX, check_complete,
 };
 use super::{importer, saver};
 
@@ -221,23 +221,9 @@ impl<'a> Reader<'a> {
                 }
                 router.resume(reply_to, response);
             }
-            ArchiveRequest::Save { cursor, reply_to } => {
-                let part = self
-                    .save(&[*cursor])
-                    .await
-                    .and_then(|mut parts| parts.remove(0));
-                let reply = part.map(|part| ReplyBody::Saved(Box::new(part)));
-                router.resume(reply_to, reply.into());
-            }
+            ArchiveRequest::Save { cursor, reply_to } => self.save_one(*cursor, reply_to).await,
             ArchiveRequest::SaveStreams { cursors, reply_to } => {
-                let parts = self.save(&cursors).await;
-                let reply = parts.map(|parts| {
-                    parts
-                        .into_iter()
-                        .map(|part| part.ok().map(Encoded))
-                        .collect()
-                });
-                router.resume(reply_to, Response::of::<SaveStreams>(reply));
+                self.save_many(&cursors, reply_to).await;
             }
             ArchiveRequest::Restore { part, reply_to } => {
                 locked(&self.restores).push_back((part, reply_to));
@@ -581,6 +567,20 @@ impl<'a> Reader<'a> {
         let _turn = self.bulk.acquire().await;
         self.in_bulk(async { Ok(saver::save(self.shared, cursors).await?) })
             .await
+    }
+
+    async fn save_one(&self, cursor: Cursor, reply_to: Continuation) {
+        let part = self.save(&[cursor]).await.and_then(|mut all| all.remove(0));
+        let reply = part.map(|part| ReplyBody::Saved(Box::new(part)));
+        self.shared.router().resume(reply_to, reply.into());
+    }
+
+    async fn save_many(&self, cursors: &[Cursor], reply_to: Continuation) {
+        let encoded = |part: Result<Part, _>| part.ok().map(Encoded);
+        let parts = self.save(cursors).await;
+        let reply = parts.map(|all| all.into_iter().map(encoded).collect());
+        let response = Response::of::<SaveStreams>(reply);
+        self.shared.router().resume(reply_to, response);
     }
 
     /// Restores some of the waiting parts, and at least one if there are any. They share a query,

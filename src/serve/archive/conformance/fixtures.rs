@@ -6,7 +6,7 @@ use futures_util::future::BoxFuture;
 use ringpost_chat::{
     ArchivedList, ArchivedRoom, Count, Details, EpochId, Key, ListQuery, ListRow, ListSelection,
     MembershipRecord, Message, MessageName, MessageRecord, Millis, Offset, PageQuery, Permissions,
-    Position, RoomImage, Row, Sender, Value, Version, Versioned,
+    Position, Reaction, Reactions, RoomImage, Row, Sender, Stamp, Value, Version, Versioned,
 };
 use ringpost_cluster::ring::PartitionId;
 use ringpost_common::id::{RoomName, StreamKey, UserId};
@@ -276,4 +276,18 @@ pub fn sorted(rooms: &[RoomName]) -> Vec<&str> {
 
 pub async fn stale(store: Store<'_>) -> Vec<RoomName> {
     store.stale_rooms(&[PARTITION], 100).await.unwrap()
+}
+
+/// Returns one reaction for each user, with its version.
+pub fn reactions(all: &[(&str, u64)]) -> Reactions {
+    let users: Vec<_> = all.iter().map(|(name, _)| user(name)).collect();
+    let reactions = users.iter().zip(all).map(|(user, (_, version))| Reaction {
+        name: "👍",
+        user,
+        stamp: Stamp {
+            version: Version(*version),
+            is_from_backend: false,
+        },
+    });
+    reactions.collect()
 }

@@ -1,31 +1,17 @@
 //! Messages, their reactions and their removals.
 
 use ringpost_chat::{
-    Count, Mentions, Message, MessageRecord, MessageState, Meta, PageQuery, Reaction, Reactions,
-    Sender, SortKey, Stamp, Version,
+    Count, Mentions, Message, MessageRecord, MessageState, Meta, PageQuery, Sender, SortKey,
+    Version,
 };
 use ringpost_common::id::SessionId;
 
 use super::fixtures::{
     DEDUPE_MS, Store, find, history, large_body, load, message, messages, numbered, offsets,
-    page_query, position, purge, removal, rows, stream, tally, user, write,
+    page_query, position, purge, reactions, removal, rows, stream, tally, user, write,
 };
 use crate::batch::{Batch, GapRow};
 use crate::store::{NUMBERS_MAX, Side};
-
-/// Returns one reaction for each user, with its version.
-pub fn reactions(all: &[(&str, u64)]) -> Reactions {
-    let users: Vec<_> = all.iter().map(|(name, _)| user(name)).collect();
-    let reactions = users.iter().zip(all).map(|(user, (_, version))| Reaction {
-        name: "👍",
-        user,
-        stamp: Stamp {
-            version: Version(*version),
-            is_from_backend: false,
-        },
-    });
-    reactions.collect()
-}
 
 /// Returns a revision of ann's message `m` at offset 1.
 fn edited(body: &str, revision: u64) -> MessageRecord {

@@ -5,10 +5,9 @@ use ringpost_cluster::ring::PartitionId;
 
 use super::fixtures::{
     PARTITION, Store, large_body, list, list_row, listed, load, member, members, message, messages,
-    name, numbered, offsets, purge, removal, removed_member, row, rows, save, sorted, stale, tally,
-    touch, user, write,
+    name, numbered, offsets, purge, reactions, removal, removed_member, row, rows, save, sorted,
+    stale, tally, touch, user, write,
 };
-use super::messages::reactions;
 use crate::batch::Batch;
 use crate::store::{LOAD_BYTES_MAX, LOAD_MESSAGES_MAX, LOAD_TOMBSTONES_MAX};
 

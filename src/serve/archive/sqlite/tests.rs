@@ -9,8 +9,8 @@ use rusqlite::{Connection, StatementStatus};
 use super::lists::{PAGE, UNLISTED, UNREAD};
 use super::{Database, SqliteStore};
 use crate::conformance::fixtures::{
-    history, list_query, list_row, message, messages, name, numbered, purge, reactions, removal, row, rows,
-    save, tally, write,
+    history, list_query, list_row, message, messages, name, numbered, purge, reactions, removal,
+    row, rows, save, tally, write,
 };
 use crate::store::ArchiveStore as _;
 

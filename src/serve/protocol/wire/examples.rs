@@ -773,8 +773,6 @@ pub fn replies() -> Vec<(&'static str, Reply)> {
         body,
     };
     let done = |body| reply(Outcome::Done, body);
-    let [saved_streams, saved, restored, imported] =
-        backup_replies().map(|(name, body)| (name, done(body)));
     let bare = OUTCOMES.map(|(name, outcome)| (name, reply(outcome, ReplyBody::None)));
     let registered = |recovered, checks_members| {
         done(ReplyBody::Registered {
@@ -835,10 +833,9 @@ pub fn replies() -> Vec<(&'static str, Reply)> {
             "sessions and an inbox",
             known(Vec::new(), Some(inbox_report())),
         ),
-        saved,
-        saved_streams,
-        restored,
-        imported,
+    ]);
+    all.extend(backup_replies().map(|(name, body)| (name, done(body))));
+    all.extend([
         ("node", done(node_report())),
         ("owners", done(ReplyBody::of::<GetOwners>(owner_table()))),
         ("rooms", done(room_list())),
