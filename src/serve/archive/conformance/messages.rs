@@ -8,7 +8,7 @@ use ringpost_common::id::SessionId;
 
 use super::fixtures::{
     DEDUPE_MS, Store, find, history, large_body, load, message, messages, numbered, offsets,
-    page_query, position, purge, reactions, removal, rows, stream, tally, user, write,
+    page_query, position, purge, reactions, removal, rows, stream, tally, write,
 };
 use crate::batch::{Batch, GapRow};
 use crate::store::{NUMBERS_MAX, Side};
