@@ -7,7 +7,10 @@ use crate::features::backup;
 #[test]
 fn a_restore_waits_for_a_short_backlog_however_large_the_feed_may_be() {
     let mut owner = Owner::new();
-    owner.world.config.feed.bytes_max = 1 << 30;
+    let config = &mut owner.world.config;
+    config.feed.bytes_max = 1 << 30;
+    config.conversations.unread_bytes_max = 1 << 30;
+    config.conversations.read_bytes_max = 1 << 30;
     let part = RestorePart {
         partition: owner.world.context().partition(&room()),
         streams: Vec::new(),
