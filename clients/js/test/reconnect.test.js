@@ -27,12 +27,15 @@ const note = (room, id) => ({ from: "bot", to: { room }, id, body: "news" });
 
 /** Connects a client with a live list. `offline` runs a function while its connection is cut. */
 async function device(test, user) {
-  const link = { isUp: true, bytes: 0, types: [] };
+  const link = { isUp: true, bytes: 0, lists: 0, types: [] };
   class Counting extends WebSocket {
     constructor(url, protocols) {
       super(link.isUp ? url : "ws://127.0.0.1:1/", protocols);
       link.socket = this;
-      this.on("message", (data) => (link.bytes += data.length));
+      this.on("message", (data) => {
+        link.bytes += data.length;
+        if (JSON.parse(data).type === "rooms") link.lists += 1;
+      });
     }
 
     send(text) {
@@ -44,15 +47,14 @@ async function device(test, user) {
   const list = conversations(client);
   test.after(() => (list.close(), client.close()));
   const isLive = () => list.snapshot().status === "live";
-  /** Waits until the node has replied to everything, and the replies have led to no request. */
-  async function settle() {
-    await until("the list is live", isLive, START_MS);
-    for (let count; count !== link.types.length; ) {
-      count = link.types.length + 1;
-      await within("a reply", client.rooms({ limit: 1 }));
-    }
+  await until("the list is live", isLive, START_MS);
+  // The client reads a list of its own, which is complete once a round trip causes no further page.
+  const lists = () => link.types.filter((type) => type === "rooms").length;
+  for (let expected; expected !== lists(); ) {
+    await until("all lists have replies", () => link.lists === lists());
+    expected = lists() + 1;
+    await within("a reply", client.rooms({ only: ["none"] }));
   }
-  await settle();
   async function offline(change) {
     link.isUp = false;
     link.socket.terminate();
