@@ -28,6 +28,8 @@ const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a connection is reused at most. When another process takes over the app's address, new
 /// WebSockets reach it at once, and a steady flow of deliveries must not stay with the old one.
 const LIFETIME: Duration = Duration::from_secs(10);
+/// The longest that an idle connection is watched during a suspension. An app may announce minutes.
+const TRIAL_MAX: Duration = Duration::from_secs(10);
 
 pub struct App {
     pub address: AppAddress,
@@ -137,12 +139,16 @@ impl App {
         if upstream.opened_at.elapsed() >= LIFETIME {
             return;
         }
-        let pools = &mut locked(&self.idle).0;
+        let mut expires_at = Instant::now() + reuse.idle_timeout;
+        let (pools, suspension) = &mut *locked(&self.idle);
+        if reuse.origin == Origin::APP && !suspension.is_active() {
+            expires_at = expires_at.min(upstream.opened_at + LIFETIME);
+        }
         if pools.is_empty() {
             self.has_idle.notify_one();
         }
         let pool = pools.entry(reuse.origin).or_default();
-        pool.put(upstream, Instant::now() + reuse.idle_timeout);
+        pool.put(upstream, expires_at);
     }
 
     /// Closes the idle connection of a client that has gone, unless it is on trial.
@@ -174,6 +180,9 @@ impl App {
                 let (pools, suspension) = &mut *locked(&self.idle);
                 let now = Instant::now();
                 pools.retain(|_, pool| {
+                    if suspension.is_active() {
+                        pool.expire_by(now + TRIAL_MAX);
+                    }
                     pool.expire(now, |it| self.retire(it, suspension));
                     !pool.is_empty()
                 });

@@ -220,6 +220,13 @@ impl Pool {
         self.idle.drain(..self.idle.len().saturating_sub(count));
     }
 
+    /// Makes every connection expire no later than `deadline`.
+    pub fn expire_by(&mut self, deadline: Instant) {
+        for (expires_at, _) in &mut self.idle {
+            *expires_at = deadline.min(*expires_at);
+        }
+    }
+
     pub fn expire(&mut self, now: Instant, retire: impl FnMut(Upstream)) {
         let is_over = |(at, upstream): &mut (Instant, Upstream)| !upstream.refresh() || *at <= now;
         let over = self.idle.extract_if(.., is_over);

@@ -65,7 +65,9 @@ pub fn report(node: &Forwarder, survey: &Survey) -> Report {
         digest: node.cluster.view().ring.digest.to_string(),
         not_ready: node.why_not_ready(),
         app_error: node.health.error(),
-        full: node.capacity.why_full(),
+        full: node
+            .with_room(|capacity| capacity.why_full().map_or(Ok(()), Err))
+            .err(),
         log_filter: filter.and_then(|filter| node.controls.set_log_filter(filter)),
     }
 }
