@@ -430,7 +430,8 @@ impl BackupService {
             }
             let fetched = read_ahead.pop_front_if(|(at, _)| at == cursor);
             let mut part = match fetched {
-                Some((_, Some(part))) => part,
+                // The archive's estimate leaves out what is only in memory.
+                Some((_, Some(part))) if bytes < 2 * PAGE_BYTES => part,
                 _ if bytes >= PAGE_BYTES || !has_time => break,
                 _ => self.fetch_part(cursor).await?,
             };

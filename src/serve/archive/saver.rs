@@ -5,7 +5,9 @@
 
 use ringpost_chat::features::activation::{self, Load};
 use ringpost_chat::features::backup::archived::{self, ArchivedPart};
-use ringpost_chat::{ArchivedRoom, Bookmark, Cursor, Offset, Part, Replica, SAVED_BYTES, Section};
+use ringpost_chat::{
+    ArchivedRoom, Bookmark, Cursor, Offset, Part, Replica, SAVED_BYTES, SavedStream, Section,
+};
 use ringpost_common::error::Outcome;
 use ringpost_common::id::{RoomName, StreamKey};
 
@@ -14,6 +16,9 @@ use super::store::{ArchiveResult, Expected, LoadQuery, check_complete};
 
 /// Maximum number of messages, or of member tombstones, per part.
 const SAVED_ITEMS: usize = 512;
+/// The size at which the remaining streams fail, and are requested again. The coordinator cannot
+/// foresee text that is only in memory, such as that of open messages.
+const REPLY_BYTES_MAX: usize = 2 * 1024 * 1024;
 
 /// Where a stream's rows and recent messages are.
 enum Source {
@@ -53,10 +58,16 @@ pub(super) async fn save(
         add_tombstones(shared, &expected, &mut all).await?;
     }
     add_receipts(shared, &expected, &mut all).await?;
-    let parts = all.into_iter().zip(cursors);
-    Ok(parts
-        .map(|(saving, cursor)| saving.finish(cursor))
-        .collect())
+    let mut bytes = 0;
+    let finish = |(saving, cursor): (Saving, _)| {
+        if bytes >= REPLY_BYTES_MAX {
+            return Err(Outcome::Busy);
+        }
+        let part = saving.finish(cursor)?;
+        bytes += part.streams.iter().map(SavedStream::size).sum::<usize>();
+        Ok(part)
+    };
+    Ok(all.into_iter().zip(cursors).map(finish).collect())
 }
 
 impl Saving {

@@ -6,7 +6,7 @@ use ringpost_chat::features::import::{Imported, Portion};
 use ringpost_chat::{Content, Cursor, SavedStream, Skipped};
 
 /// Maximum size of an encoded block, including its envelope. A block normally holds about 1 MiB,
-/// and exceeds that by at most one message.
+/// and exceeds twice that by at most one part of a stream.
 pub const BLOCK_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// The media type of backup and restore bodies.
 pub const MEDIA_TYPE: &str = "application/x-protobuf";
