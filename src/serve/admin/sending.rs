@@ -20,6 +20,9 @@ use super::Admin;
 /// How long an ordered request keeps starting messages. It is less than the 2 s after which a
 /// backend may retry on another node, so that a slow batch advances instead of starting over.
 const ORDERED_TIME_MAX: Duration = Duration::from_secs(1);
+/// Maximum length of a run with `as_user`. If it fails, it has still used up that much of the user's
+/// rate, which its retry needs.
+const USER_RUN_MAX: usize = 64;
 const HELD_BACK: &str = "not sent, because an earlier message to this recipient must be retried";
 const OUT_OF_TIME: &str = "not sent, because the request took too long; send the rest again";
 
@@ -131,9 +134,10 @@ impl Admin {
                 let _ = sender.send(BackendReceipt { receipt, position });
                 return lane.sent.push((index, item.as_user, receiver));
             }
+            let is_full = item.as_user && run.len() + 1 >= USER_RUN_MAX;
             indexes.push(index);
             run.push(item);
-            if is_late() {
+            if is_full || is_late() {
                 break;
             }
         }

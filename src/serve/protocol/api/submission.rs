@@ -53,6 +53,8 @@ impl Item<'_> {
             && send.to == first_send.to
             && send.meta.condition == first_send.meta.condition
             && (self.from == first.from || !send.meta.kind.is_streaming())
+            // A user's own limits must not fail the messages of others.
+            && (self.from == first.from || !(self.as_user || first.as_user))
     }
 }
 
