@@ -892,7 +892,7 @@ pub struct Limits {
 
     /// Maximum number of messages per second from one session. Default: 200
     ///
-    /// Acks, pings, control frames and the `history` requests that catch up on a room do not count.
+    /// Acks, pings, control frames and a member's catching up on an active room do not count.
     /// Excess messages fail with `rate_limited` and are counted in `ringpost_rate_limited_total`.
     ///
     /// A session is closed with 4429 (`ringpost_sessions_over_rate_total`) if it sends at more than

@@ -800,7 +800,8 @@ impl ClientSession<'_> {
         } else {
             usize::MAX
         };
-        let wait = conversations::book_rooms(&**self.session, &selection, active_max);
+        let orders = self.router().room_orders();
+        let wait = conversations::book_rooms(&**self.session, &selection, active_max, orders);
         if wait >= PAUSE_MIN {
             self.router().counters().reads_paused.inc();
             let turn = tokio::time::sleep(wait);
@@ -814,7 +815,7 @@ impl ClientSession<'_> {
             selection,
             has_tags,
             active_max,
-            self.router().room_orders(),
+            orders,
         ));
     }
 

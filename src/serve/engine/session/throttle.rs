@@ -165,7 +165,7 @@ impl ClientSession<'_> {
             return false;
         }
         // Apply the session's own rate limit first, then the node's load shedder.
-        if !request.is_rate_exempt() {
+        if !request.is_rate_exempt() && !self.is_catching_up(request) {
             self.add_estimate(work::message_cost(request.body().map_or(0, str::len)));
             if !self.take_from_rate() {
                 match request {
@@ -182,6 +182,15 @@ impl ClientSession<'_> {
             self.add_estimate(work::LOOKUP_US);
         }
         true
+    }
+
+    /// Returns whether a member asks for what it has missed in a room. After a reconnect, that takes
+    /// a request for each room, so only the CPU budget paces them.
+    fn is_catching_up(&self, request: &Request<'_>) -> bool {
+        matches!(request, Request::History { room: Some(room), page, .. }
+            if page.with_changes
+                && page.latest().is_none()
+                && self.session.member_status(room).grant().is_some())
     }
 
     /// Counts an invalid request and replies with an error.

@@ -8,7 +8,7 @@ use ringpost_chat::Position;
 use ringpost_chat::features::members::{MemberPage, MembersQuery};
 use ringpost_common::error::{ErrorCode, Rejection};
 use ringpost_common::id::{RoomName, StreamKey, UserId};
-use ringpost_protocol::client::conversation::{Conversations, RoomSelection};
+use ringpost_protocol::client::conversation::{Conversations, RoomSelection, RoomsQuery};
 use ringpost_protocol::client::{Receipt, Reply, RequestId};
 
 use super::calls::{Done, Requester};
@@ -30,8 +30,9 @@ pub fn book_rooms(
     session: &impl SessionHandle,
     selection: &RoomSelection,
     active_max: usize,
+    orders: &RecentOrders,
 ) -> Duration {
-    let estimate = estimate_list(session, selection, active_max);
+    let estimate = estimate_list(session, selection, active_max, orders);
     let wait = session.book(estimate, Duration::MAX);
     wait.unwrap_or_default()
 }
@@ -45,7 +46,7 @@ pub fn rooms<S: SessionHandle>(
     active_max: usize,
     orders: &RecentOrders,
 ) -> Workflow {
-    let estimate = estimate_list(&**session, &selection, active_max);
+    let estimate = estimate_list(&**session, &selection, active_max, orders);
     let request = OpenRequest::begin(session, id, estimate);
     let respond = move |page: Result<Conversations, Rejection>| {
         let mut page = match page {
@@ -170,11 +171,13 @@ fn estimate_list(
     session: &impl SessionHandle,
     selection: &RoomSelection,
     active_max: usize,
+    orders: &RecentOrders,
 ) -> u32 {
     let active = active_max.min(session.subscriptions(Subscriptions::member_room_count));
     work::room_list_cost(match selection {
-        // A later page usually continues with the order of the one before.
-        RoomSelection::Page(query) if query.after.is_some() => active.min(selection.limit()),
+        RoomSelection::Page(RoomsQuery {
+            after: Some(after), ..
+        }) if orders.has(session.user(), session.id(), after) => active.min(selection.limit()),
         RoomSelection::Page(_) | RoomSelection::Changed { .. } => active,
         RoomSelection::Named(rooms) => rooms.len(),
     })

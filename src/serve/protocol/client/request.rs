@@ -161,10 +161,6 @@ impl Request<'_> {
         // that has already been counted.
         matches!(self, Self::Ack { .. } | Self::Ping { .. })
             || matches!(self, Self::Leave { id, .. } if id.is_empty())
-            // After a reconnect, a client needs one of these for each room that it has missed. The
-            // CPU budget paces them.
-            || matches!(self, Self::History { room: Some(_), page, .. }
-                if page.with_changes && page.latest().is_none())
     }
 }
 

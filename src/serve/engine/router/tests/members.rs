@@ -21,6 +21,7 @@ use ringpost_common::rpc::Call;
 use ringpost_messaging::auth::access::{Access, Basis, Lease, Leased, Rules};
 use ringpost_messaging::auth::login::Principal;
 use ringpost_messaging::conversations::lists;
+use ringpost_messaging::conversations::lists::RecentOrders;
 use ringpost_messaging::conversations::requests::book_rooms;
 use ringpost_messaging::delivery::member_sessions::{Hint, HintSource};
 use ringpost_messaging::subsystem::{Caller, SessionHandle as _, Subscriptions};
@@ -1212,7 +1213,14 @@ fn sessions_enter_their_rooms_within_the_cpu_budget_before_the_welcome() {
         }
     }
     // A full room list is queued behind the sessions that are still waiting.
-    assert!(book_rooms(&*sessions[0], &RoomsQuery::default().into(), usize::MAX) > 5 * SECOND);
+    assert!(
+        book_rooms(
+            &*sessions[0],
+            &RoomsQuery::default().into(),
+            usize::MAX,
+            &RecentOrders::default()
+        ) > 5 * SECOND
+    );
     assert_eq!(node.counters().member_waits_expired.get(), 0);
 }
 

@@ -199,14 +199,20 @@ impl RoomList {
         };
         let commands: Vec<_> = found.active.iter().map(summarize).collect();
         // A message that falls between a summary and a later subscription would be in neither.
-        let mut unheard = BTreeSet::new();
+        let mut unconfirmed = BTreeSet::new();
         if let RoomSelection::Changed { .. } = self.selection {
             let rooms = found.active.iter();
-            unheard.extend(rooms.filter(|room| !(self.is_listening)(room)).cloned());
+            unconfirmed.extend(rooms.filter(|room| !(self.is_listening)(room)).cloned());
         }
         let sorted_at = ctx.now;
         let deadline = deadline_within(ctx, SUMMARY_TIMEOUT);
         let round = Round::all(commands, deadline, move |ctx, summaries| {
+            // The tag from an owner that runs 0.6 does not cover the room's data.
+            for (room, summary) in found.active.iter().zip(&summaries) {
+                if summary.as_ref().is_ok_and(|it| it.data_digest == 0) {
+                    unconfirmed.insert(room.clone());
+                }
+            }
             let shows_last = |room: &RoomName| self.shows_last(ctx, room);
             let order = Order::new(&found, summaries, self.after(), shows_last);
             match &self.selection {
@@ -215,7 +221,7 @@ impl RoomList {
                     return Some(self.fill(ctx, page, chosen, found));
                 }
                 RoomSelection::Changed { sums, .. } => {
-                    if let Some(reply) = compare(&order, sums, &unheard) {
+                    if let Some(reply) = compare(&order, sums, &unconfirmed) {
                         return complete(self.done, Ok(reply));
                     }
                 }
@@ -349,18 +355,18 @@ impl RoomList {
 }
 
 /// Returns the reply to a comparison, or `None` if the client has to read the pages instead. The
-/// `unheard` rooms are reported as unavailable, so that it requests them by name.
-fn compare(order: &Order, sums: &[u64], unheard: &BTreeSet<RoomName>) -> Option<Conversations> {
+/// `unconfirmed` rooms are reported as unavailable, so that it requests them by name.
+fn compare(order: &Order, sums: &[u64], unconfirmed: &BTreeSet<RoomName>) -> Option<Conversations> {
     if order.totals.is_partial {
         return None;
     }
     let rooms = order.rooms.iter().map(|it| (it.cursor.room(), it.tag));
-    let is_unheard = |(room, _): &(&RoomName, u64)| unheard.contains(*room);
+    let is_unconfirmed = |(room, _): &(&RoomName, u64)| unconfirmed.contains(*room);
     let mut reply = order.totals.clone();
-    let heard = rooms.clone().filter(|room| !is_unheard(room));
-    reply.difference = Some(tags::compare(heard, sums)?);
-    let unheard = rooms.filter(is_unheard).map(|(room, _)| room.clone());
-    reply.unavailable.extend(unheard);
+    let confirmed = rooms.clone().filter(|room| !is_unconfirmed(room));
+    reply.difference = Some(tags::compare(confirmed, sums)?);
+    let unconfirmed = rooms.filter(is_unconfirmed).map(|(room, _)| room.clone());
+    reply.unavailable.extend(unconfirmed);
     reply.unavailable.sort_unstable();
     Some(reply)
 }

@@ -60,6 +60,15 @@ impl RecentOrders {
         }
     }
 
+    /// Returns whether a session's next page will probably find its order.
+    pub fn has(&self, user: &UserId, session: SessionId, after: &RoomCursor) -> bool {
+        locked(&self.0).by_page.contains_key(&NextPage {
+            user: user.clone(),
+            session: Some(session),
+            after: after.clone(),
+        })
+    }
+
     /// Removes the order for a page, and returns it with the time that it was sorted.
     pub(super) fn take(&self, page: &NextPage, now: Duration) -> Option<(Order, Duration)> {
         let found = locked(&self.0).remove(page);

@@ -20,6 +20,7 @@ pub fn tag(room: &RoomName, summary: &Summary, shows_last: bool) -> u64 {
         summary.permissions as u64,
         summary.prefs.alerts as u64,
         summary.data_digest,
+        summary.data_bytes.into(),
         summary.unread,
         summary.mentions,
         summary.read.offset,

@@ -28,7 +28,7 @@ fn found(ts_ms: u64, last_bytes: u32) -> Summary {
         data: Data::default(),
         prefs: Prefs::default(),
         data_bytes: 0,
-        data_digest: 0,
+        data_digest: 1,
         read: Position::START,
         top: Position::START,
         since: Version::at_ms(ADDED_MS),
