@@ -237,7 +237,7 @@ const FILES: &[(&str, &str)] = files! {
         "backoff.js" "catchup.js" "client.js" "connections.js" "errors.js" "events.js"
         "heartbeat.js" "inbox.js" "index.js" "link.js" "machine.js" "options.js" "pace.js"
         "position.js" "rooms.js" "route.js" "secrets.js" "seen.js" "shell.js" "standing.js"
-        "storage.js" "subscriptions.js" "urls.js" "watches.js" "wire.js";
+        "storage.js" "subscriptions.js" "tags.js" "urls.js" "watches.js" "wire.js";
     "/ringpost/live/" from "../../../../clients/js/src/live/":
         "activity.js" "chat.js" "entries.js" "index.js" "list.js" "memory.js" "model.js" "outbox.js"
         "preview.js" "readers.js" "timeline.js" "view.js";
