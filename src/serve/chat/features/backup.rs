@@ -43,10 +43,6 @@ use crate::transaction::verified::Verified;
 /// A restore waits while the feed is more than 1/8 full, which leaves the rest to live traffic and
 /// to the images that passivate the restored rooms.
 const FEED_FRACTION: usize = 8;
-/// It also waits while the archive's backlog exceeds this many bytes, which keeps the writer busy
-/// between retries. The rooms in a longer one would only stay in memory, where every sweep visits
-/// them, and scatter each batch over more of the database's pages.
-const BACKLOG_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// The [pressure](crate::Budget::pressure) at which a restore waits for passivations to free
 /// memory.
 const PRESSURE_MAX: u8 = 50;
@@ -201,9 +197,7 @@ pub(crate) fn admit(
         return Err(Outcome::Busy);
     }
     let budget = tx.replica().budget();
-    let feed = budget.feed_usage();
-    if ctx.has_archive() && feed.bytes > ctx.config.feed.bytes_max / FEED_FRACTION
-        || feed.backlog_bytes > BACKLOG_BYTES_MAX
+    if ctx.has_archive() && budget.feed_usage().bytes > ctx.config.feed.bytes_max / FEED_FRACTION
         || is_passivating && budget.cluster_pressure(ctx.now_ms()) >= PRESSURE_MAX
     {
         return Err(Outcome::Busy);

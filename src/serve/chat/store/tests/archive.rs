@@ -7,7 +7,6 @@ mod indexes;
 mod pages;
 mod passivation;
 mod replicas;
-mod restores;
 mod sync;
 
 use ringpost_replication::Log;
