@@ -9,7 +9,6 @@ import { isTransient } from "./nodes.js";
 const MESSAGES_MAX = 1000;
 /** A larger batch takes several requests. This is nginx's default limit, and below a node's. */
 const REQUEST_BYTES_MAX = 1024 * 1024;
-const utf8 = new TextEncoder();
 
 /** A message to a single recipient, and its outcome so far. */
 class Outgoing {
@@ -24,7 +23,7 @@ class Outgoing {
   constructor(message) {
     this.id = message.id;
     this.json = JSON.stringify(message);
-    this.bytes = utf8.encode(this.json).length;
+    this.bytes = new TextEncoder().encode(this.json).length;
     const { user, room } = /** @type {any} */ (message.to) ?? {};
     this.recipient = JSON.stringify([user, room]);
     this.#isStored = message.qos !== 0;
