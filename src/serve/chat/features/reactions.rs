@@ -1,9 +1,9 @@
 //! Adding and removing reactions. See "Reactions" in `docs/internals/data-model.md`.
 //!
 //! A reaction is a change, like an edit: it is stored as a step on its target and compacted later,
-//! once all nodes have it or after 5 s at the latest. Reaction steps are kept separate from text
-//! steps, because neither depends on the other. As a result, a reaction copies no text, and a
-//! thousand reactions do not slow down the search for the last edit.
+//! once all nodes have it or after 5 s. A message with hundreds of reactions waits longer. Reaction
+//! steps are kept separate from text steps, because neither depends on the other. As a result, a
+//! reaction copies no text, and a thousand reactions do not slow down the search for the last edit.
 //!
 //! The owner checks the limits against all steps and writes the resulting count into the step,
 //! which makes the step idempotent for a reader that is ahead. A reaction that changes nothing

@@ -65,7 +65,8 @@ impl Upkeep {
                     [] => previous,
                     _ => previous.min(stream.read).max(oldest),
                 };
-                if entry.can_compact(through) && (is_crowded || entry.is_worth_compacting()) {
+                let is_worthwhile = is_crowded || entry.is_worth_compacting(tx.ctx.unix_ms());
+                if entry.can_compact(through) && is_worthwhile {
                     operations.push(Operation::Compact {
                         stream: key.clone(),
                         target: entry.offset,

@@ -235,12 +235,17 @@ impl Entry {
             || reacted.is_some_and(|step| step.offset <= through)
     }
 
-    /// Returns whether compaction would save enough memory to justify copying the whole body. An
-    /// open message waits until its steps amount to an eighth of the body, which makes the
-    /// amortized cost of an append independent of the body's size.
-    pub fn is_worth_compacting(&self) -> bool {
-        let step_bytes = self.revision().map_or(0, Revision::all_step_bytes);
-        !self.is_open() || step_bytes >= self.message.body_len() / 8
+    /// Returns whether compaction is worth copying the whole body and all reactions. An open
+    /// message waits until its steps amount to an eighth of the body, which makes the amortized cost
+    /// of an append independent of the body's size. Reactions wait in the same way.
+    pub fn is_worth_compacting(&self, unix_ms: u64) -> bool {
+        if self.is_open() {
+            let step_bytes = self.revision().map_or(0, Revision::all_step_bytes);
+            return step_bytes >= self.message.body_len() / 8;
+        }
+        let has_text_steps = !self.steps_through(Offset::MAX).is_empty();
+        let log = self.reaction_log();
+        has_text_steps || log.is_none_or(|log| log.is_worth_compacting(unix_ms))
     }
 
     /// Returns the size and shape of an open body after all changes.

@@ -107,6 +107,10 @@ impl Reactions {
         self.0.is_none()
     }
 
+    pub(crate) fn count(&self) -> usize {
+        self.groups().iter().map(|(_, users)| users.len()).sum()
+    }
+
     /// Returns the memory usage, in bytes.
     pub fn size(&self) -> usize {
         self.0.as_ref().map_or(0, |groups| groups.bytes)
@@ -148,10 +152,9 @@ impl Reactions {
         if !is_on {
             return Ok(Some(count - 1));
         }
-        let all: usize = self.groups().iter().map(|(_, users)| users.len()).sum();
         if (count == 0 && self.groups().len() >= NAMES_MAX)
             || self.of(user).count() >= PER_USER_MAX
-            || all >= TOTAL_MAX
+            || self.count() >= TOTAL_MAX
         {
             return Err(Outcome::TooManyReactions);
         }

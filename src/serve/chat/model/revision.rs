@@ -16,6 +16,10 @@ use crate::model::preview::Excerpt;
 use crate::model::reactions::Reactions;
 use crate::model::version::Version;
 
+/// How many of a message's reactions a compaction may copy for each new one, and for each second
+/// that it has waited.
+const COPIES_PER_REACTION: usize = 100;
+
 /// A change that has not been compacted into its target yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ChangeStep {
@@ -282,6 +286,17 @@ impl ReactionLog {
         step.change.react(&mut self.latest, step.version);
         self.step_bytes += step.size();
         self.steps.push(step);
+    }
+
+    /// Returns whether the steps are many or old enough to be compacted.
+    ///
+    /// Each compaction gives the journal, the replicas and the archive all of the reactions. Waiting
+    /// in proportion to their number keeps the amortized cost of one more independent of it.
+    pub(crate) fn is_worth_compacting(&self, unix_ms: u64) -> bool {
+        // A step from an owner whose clock was far ahead must not wait for this one to catch up.
+        let age_s = |step: &ChangeStep| step.version.unix_ms().abs_diff(unix_ms) / 1000;
+        let credit = self.steps.len() as u64 + self.steps.first().map_or(0, age_s);
+        credit >= (self.latest.count() / COPIES_PER_REACTION) as u64
     }
 
     /// Applies the steps up to `through`, and drops them.

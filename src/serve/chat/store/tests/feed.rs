@@ -4,6 +4,7 @@
 mod fairness;
 mod large_rooms;
 mod loaded;
+mod reactions;
 
 use proptest::prelude::*;
 use ringpost_common::config::WebhookEvent;
