@@ -34,7 +34,7 @@ async function measure(world: World, [, job, run, prepare]: Operation): Promise<
 async function measureAll(scenario: Scenario, operations: Operation[], sizes: number[]): Promise<Cost[][]> {
   const costs = operations.map((): Cost[] => []);
   for (const size of sizes) {
-    await using node = await Node.start();
+    await using node = await Node.start(scenario.flags);
     await scenario.fill?.(node, size);
     const world = { node, size, api: node.api, ann: await node.connect("ann") };
     for (const [index, operation] of operations.entries()) {

@@ -2,6 +2,7 @@
 // its CPU time comes from /proc.
 
 import { execFile, spawn, type ChildProcess } from "node:child_process";
+import { randomBytes } from "node:crypto";
 import { once } from "node:events";
 import { mkdtempSync, readdirSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
@@ -11,11 +12,13 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { promisify } from "node:util";
 
 import { connect, type Client, type Options } from "ringpost";
-import { createBackend, type Backend } from "ringpost/backend";
+import { createBackend, signToken, type Backend } from "ringpost/backend";
 
 const { RINGPOST_BIN: binary = "ringpost", GROWTH_PYTHON: python = "python3" } = process.env;
-const FLAGS = `serve --id n1 --insecure-users --archive --listen 127.0.0.1:0 --peer-listen 127.0.0.1:0
-  --admin-listen 127.0.0.1:0 --message-rate 100000 --message-burst 100000 --max-presence-users 1000`;
+const FLAGS = "serve --id n1 --archive --listen 127.0.0.1:0 --peer-listen 127.0.0.1:0 --admin-listen 127.0.0.1:0";
+/** With these, no limit paces an operation, and no token is needed. */
+export const UNLIMITED = "--insecure-users --message-rate 100000 --message-burst 100000 --max-presence-users 1000";
+export const SECRET = randomBytes(32).toString("base64");
 /** A node is quiet once it uses less than a tenth of a core for this long. */
 const QUIET_MS = 100;
 const WAIT_MS_MAX = 120_000;
@@ -28,6 +31,8 @@ export function callerMs(): number {
   const { user, system } = process.cpuUsage();
   return (user + system) / 1000 + commandsMs;
 }
+
+export const tokenOf = (sub: string): Promise<string> => signToken({ sub }, SECRET);
 
 export async function until(condition: () => unknown, intervalMs = 10): Promise<void> {
   const deadline = performance.now() + WAIT_MS_MAX;
@@ -51,13 +56,19 @@ export class Node implements AsyncDisposable {
   url = "";
   api!: Backend;
   #process!: ChildProcess;
+  #needsTokens = false;
   #clients: Client[] = [];
   /** The last known CPU time of each thread, in nanoseconds, including those that have exited. */
   #threads = new Map<string, number>();
 
-  static async start(): Promise<Node> {
+  /** In the flags, `SECRET` stands for a file with that secret. */
+  static async start(more = UNLIMITED): Promise<Node> {
     const node = new Node();
-    const flags = [...FLAGS.split(/\s+/), "--data-dir", join(node.directory, "data")];
+    const secret = join(node.directory, "secret");
+    writeFileSync(secret, SECRET, { mode: 0o600 });
+    const flags = `${FLAGS} ${more}`.split(" ").map((word) => (word === "SECRET" ? secret : word));
+    flags.push("--data-dir", join(node.directory, "data"));
+    node.#needsTokens = flags.includes("--jwt-secret-file");
     const child = spawn(binary, flags, { stdio: ["ignore", "pipe", "inherit"], env: { RUST_LOG: "error" } });
     node.#process = child;
     running.add(child);
@@ -101,12 +112,22 @@ export class Node implements AsyncDisposable {
 
   /** Waits until the archive has everything, so that the next operation does not pay for it. */
   async archived(): Promise<void> {
-    await until(async () => /^ringpost_feed_bytes 0$/m.test(await this.api.metrics()), 100);
+    await this.#untilZero("ringpost_feed_bytes");
+  }
+
+  /** Waits until only the archive has the conversations. */
+  async passive(): Promise<void> {
+    await this.#untilZero("ringpost_conversations_active");
+  }
+
+  async #untilZero(metric: string): Promise<void> {
+    await until(async () => (await this.api.metrics()).includes(`\n${metric} 0\n`), 100);
     await this.quiet();
   }
 
   async connect(user: string, options: Partial<Options> = {}): Promise<Client> {
-    const client = connect({ url: this.url, user, catchUp: false, outstandingMax: 1024, ...options });
+    const login = this.#needsTokens ? { token: await tokenOf(user) } : { user };
+    const client = connect({ url: this.url, ...login, catchUp: false, outstandingMax: 1024, ...options });
     this.#clients.push(client);
     await client.ready;
     return client;

@@ -3,14 +3,16 @@
 
 import assert from "node:assert/strict";
 import { join } from "node:path";
+import { setTimeout as sleep } from "node:timers/promises";
 
 import type { UIMessageChunk } from "ai";
 import type { Client, Position } from "ringpost";
 import { loadMessages, relay } from "ringpost/ai/backend";
 import type { Backend, Message } from "ringpost/backend";
-import { conversations, type Store } from "ringpost/live";
+import { conversations, type Chat, type ListSnapshot, type Store } from "ringpost/live";
 
-import { Node, until } from "./node.ts";
+import { BACKEND_FLAGS, eventCount } from "./backend.ts";
+import { Node, tokenOf, UNLIMITED, until } from "./node.ts";
 
 export type World = { node: Node; size: number; api: Backend; ann: Client };
 /** The work that is asked for. `once` is constant too, but cannot be repeated. */
@@ -26,11 +28,14 @@ export type Scenario = {
   name: string;
   unit: string;
   usualSize: number;
+  /** Replaces the flags that lift the node's limits and let users log in without a token. */
+  flags?: string;
   fill?: (node: Node, size: number) => Promise<unknown>;
   operations: Operation[];
 };
 
 const TEXT = "Here is what I found about your order. ".repeat(2);
+const TOKENS = "--jwt-secret-file SECRET";
 const ROOM = { room: "r" };
 const times = <T>(count: number, make: (index: number) => T): T[] => Array.from({ length: count }, (_, n) => make(n));
 const users = (count: number): string[] => times(count, (n) => `u${n}`);
@@ -67,14 +72,22 @@ function shows<T>(store: Store<T>, isShown: (snapshot: T) => boolean): Promise<v
   return promise.finally(off);
 }
 
-async function openChat({ ann }: World): Promise<void> {
+async function inChat({ ann }: World, use?: (chat: Chat) => Promise<unknown>): Promise<void> {
   const list = conversations(ann);
-  await shows(list.open("r"), ({ status }) => status === "live");
+  const chat = list.open("r");
+  await shows(chat, ({ status }) => status === "live");
+  await use?.(chat);
   list.close();
 }
 
-/** Disconnects a new client of ann, which misses one message in each of `count` chats. */
-function reconnect(name: string, job: Job, isLive: boolean, count: (size: number) => number): Operation {
+async function addChats({ api }: Node, size: number): Promise<void> {
+  for (let n = 0; n < size; n += 10) await Promise.all(times(10, (more) => api.addMember(`c${n + more}`, "ann")));
+  await send(api, times(size, (n) => message({ room: `c${n}` })));
+}
+
+/** Disconnects a new client of ann, which misses one message in each of `count` chats, and waits for `away`. */
+function reconnect(name: string, job: Job, count: (size: number) => number, away?: (node: Node) => Promise<void>): Operation {
+  const isLive = name.startsWith("live");
   let resume: () => Promise<unknown>;
   const prepare = async ({ node, api, size }: World): Promise<void> => {
     let socket: WebSocket | undefined;
@@ -82,7 +95,7 @@ function reconnect(name: string, job: Job, isLive: boolean, count: (size: number
     gate.resolve();
     const client = await node.connect("ann", {
       catchUp: !isLive,
-      backoffMaxMs: 100,
+      backoffFirstMs: 20,
       fetch: (...request) => gate.promise.then(() => fetch(...request)),
       WebSocket: class extends WebSocket {
         constructor(url: string, protocols?: string[]) {
@@ -99,9 +112,11 @@ function reconnect(name: string, job: Job, isLive: boolean, count: (size: number
     socket?.close(4000);
     await until(() => client.state !== "connected");
     await send(api, times(count(size), (n) => message({ room: `c${n}` }, { id: name })));
+    await away?.(node);
+    const isCurrent = ({ status, rooms }: ListSnapshot): boolean => status === "live" && rooms[count(size) - 1].last?.id === name;
     resume = async () => {
       gate.resolve();
-      await (list ? shows(list, ({ status, rooms }) => status === "live" && rooms[0].last?.id === name) : received(client, count(size)));
+      await (list ? shows(list, isCurrent) : received(client, count(size)));
       await client.close();
     };
   };
@@ -130,6 +145,9 @@ async function* chunks(count: number): AsyncGenerator<UIMessageChunk> {
   yield { type: "text-end", id: "t" };
 }
 
+/** A user's CPU budget takes 2 s to refill. */
+const budgetRefills = (): Promise<void> => sleep(2000);
+
 let crowd: Client[] = [];
 
 export const SCENARIOS: Scenario[] = [
@@ -153,6 +171,7 @@ export const SCENARIOS: Scenario[] = [
       ["python send to one room", "linear", ({ node, size }) => node.python("room", size)],
       ["python async send to one room", "linear", ({ node, size }) => node.python("async", size)],
       ["python send to users", "linear", ({ node, size }) => node.python("users", size)],
+      ["python relay, 50 deltas each", "linear", ({ node, size }) => node.python("relay", 50 * size), ({ api }) => api.addMember("relay", "bob")],
       ["python pipe, 50 deltas each", "linear", ({ node, size }) => node.python("pipe", 50 * size)],
       ["ws send to one room", "linear", ({ ann, size }) => Promise.all(times(size, () => ann.send({ room: "ws" }, TEXT)))],
       ["ws send to users", "linear", ({ ann, size }) => Promise.all(users(size).map((user) => ann.send({ user }, TEXT)))],
@@ -165,6 +184,22 @@ export const SCENARIOS: Scenario[] = [
     ],
   },
   {
+    name: "backend",
+    unit: "calls or events",
+    usualSize: 10,
+    flags: `${UNLIMITED} ${BACKEND_FLAGS}`,
+    operations: [
+      ["ws call, with verifyCallback", "linear", async ({ ann, size }) => {
+        for (let n = 0; n < size; n += 1) assert.equal(await ann.call("echo", n), n);
+      }],
+      ["http webhooks, with verifyEvents", "linear", async ({ api, size }) => {
+        const expected = eventCount + size;
+        await send(api, times(size, () => message(ROOM)));
+        await until(() => eventCount >= expected);
+      }],
+    ],
+  },
+  {
     name: "inbox",
     unit: "unread messages",
     usualSize: 9,
@@ -173,6 +208,7 @@ export const SCENARIOS: Scenario[] = [
       ["http send", "constant", ({ api }) => api.send(message({ user: "bob" }))],
       ["http getMessages", "constant", ({ api }) => api.getMessages("bob", { limit: 5 })],
       ["http getUser", "constant", ({ api }) => api.getUser("bob")],
+      ["ws history of the inbox", "constant", ({ ann }) => ann.history("inbox", { limit: 5 }), ({ api, size }) => send(api, times(size, () => message({ user: "ann" })))],
       ["ws connect, receive and ack", "linear", async ({ node, size }) => received(await node.connect("bob"), size)],
       ["http clearInbox", "linear", ({ api }) => api.clearInbox("bob")],
     ],
@@ -189,7 +225,25 @@ export const SCENARIOS: Scenario[] = [
       ["ws history, latest page", "constant", ({ ann }) => ann.history("room:r")],
       ["ws history, around a message", "constant", ({ ann }) => ann.history("room:r", { around: { from: "ann", id: "m50" } })],
       ["ws rooms, with unread counts", "constant", ({ ann }) => ann.rooms()],
-      ["live open", "constant", openChat],
+      ["ws history since, all pages", "linear", async ({ ann }) => {
+        const [{ read }] = (await ann.rooms()).rooms;
+        let page = { ...read, more: true };
+        while (page.more) page = await ann.history("room:r", { since: { epoch: page.epoch, offset: page.offset }, changes: true });
+      }],
+      ["live open", "constant", (world) => inChat(world)],
+      ["live loadOlder, all pages", "linear", (world) => inChat(world, async (chat) => {
+        while (chat.snapshot().hasOlder) {
+          const { length } = chat.snapshot().messages;
+          chat.loadOlder();
+          await shows(chat, ({ messages, hasOlder }) => messages.length > length || !hasOlder);
+        }
+      })],
+      ["live jumpTo and loadNewer", "constant", (world) => inChat(world, async (chat) => {
+        assert.ok(await chat.jumpTo({ from: "ann", id: "m0" }));
+        chat.loadNewer();
+        await shows(chat, ({ isLoadingNewer }) => !isLoadingNewer);
+      })],
+      ["python get_room_messages, all pages", "linear", ({ node, size }) => node.python("pages", size)],
       ["http getRoom", "constant", ({ api }) => api.getRoom("r", { details: true })],
       ["http getRoomMessages, all pages", "linear", ({ api }) => allPages(async (before) => {
         const { messages, more } = await api.getRoomMessages("r", { before, limit: 50 });
@@ -203,6 +257,12 @@ export const SCENARIOS: Scenario[] = [
       ["ws send", "constant", ({ ann }) => ann.send(ROOM, TEXT)],
       ["http addMember", "constant", ({ api }, call) => api.addMember("r", `u${call}`, { history: false })],
       ["ws read", "once", async ({ ann }) => ann.read("r", (await ann.history("room:r", { limit: 1 })).top)],
+      ["live setTyping, send and markRead", "constant", (world) => inChat(world, async (chat) => {
+        chat.setTyping(true);
+        const id = chat.send(TEXT);
+        await shows(chat, ({ messages }) => messages.some((it) => it.id === id && "offset" in it));
+        chat.markRead();
+      })],
       ["http removeSent", "linear", ({ api }) => api.removeSent("bob")],
       ["http clearRoom", "linear", ({ api }) => api.clearRoom("r")],
     ],
@@ -238,10 +298,7 @@ export const SCENARIOS: Scenario[] = [
     name: "chats",
     unit: "conversations of one user",
     usualSize: 20,
-    async fill({ api }, size) {
-      for (let n = 0; n < size; n += 20) await Promise.all(times(20, (more) => api.addMember(`c${n + more}`, "ann")));
-      await send(api, times(size, (n) => message({ room: `c${n}` })));
-    },
+    fill: addChats,
     operations: [
       ["ws connect", "constant", async ({ node }) => (await node.connect("ann")).close()],
       ["ws rooms, one page", "constant", ({ ann }) => ann.rooms({ limit: 10 })],
@@ -251,10 +308,32 @@ export const SCENARIOS: Scenario[] = [
       ["http getUser without details", "constant", ({ api }) => api.getUser("ann", { details: false })],
       ["cli user", "constant", ({ node }) => node.cli("user", "ann")],
       ["cli export --user", "linear", ({ node }) => node.cli("export", "--user", "ann")],
-      reconnect("ws reconnect, one chat changed", "once", false, () => 1),
-      reconnect("live reconnect, one chat changed", "once", true, () => 1),
-      reconnect("ws reconnect, half have changed", "linear", false, (size) => size / 2),
+      reconnect("ws reconnect, one chat changed", "once", () => 1),
+      reconnect("live reconnect, one chat changed", "once", () => 1),
       ["http eraseUser", "linear", ({ api }) => api.eraseUser("ann")],
+    ],
+  },
+  {
+    name: "missed",
+    unit: "changed chats, under default limits",
+    usualSize: 10,
+    flags: TOKENS,
+    fill: addChats,
+    operations: [
+      reconnect("ws reconnect", "linear", (size) => size, budgetRefills),
+      reconnect("live reconnect", "linear", (size) => size, budgetRefills),
+      ["ws auth, with signToken", "constant", async ({ ann }) => ann.auth(await tokenOf("ann")), budgetRefills],
+    ],
+  },
+  {
+    name: "missed passive",
+    unit: "the same, in the archive",
+    usualSize: 10,
+    flags: `${TOKENS} --passivate-after 3s`,
+    fill: addChats,
+    operations: [
+      reconnect("ws reconnect", "linear", (size) => size, (node) => node.passive()),
+      reconnect("live reconnect", "linear", (size) => size, (node) => node.passive()),
     ],
   },
   {
@@ -272,6 +351,8 @@ export const SCENARIOS: Scenario[] = [
       ["ws send, 10 to all", "linear", ({ ann }) => Promise.all([...crowd.map((client) => received(client, 10)), ...times(10, () => ann.send(ROOM, TEXT))])],
       ["http send to everyone", "linear", ({ api }) => Promise.all([...crowd.map((client) => received(client, 1)), api.send(message("everyone"))])],
       ["ws presence of the room", "linear", ({ ann }) => ann.presence(ROOM)],
+      ["ws subscribe to the room", "linear", ({ ann }) => ann.subscribe(ROOM).then(() => ann.unsubscribe(ROOM))],
+      ["ws presence of ten members", "constant", ({ ann }) => ann.presence({ room: "team", members: true }), ({ api }) => api.updateMembers("team", { add: ["ann", ...users(9)] })],
       ["http getRoom, one page", "constant", ({ api }) => api.getRoom("r", { limit: 5 })],
       ["http getUser", "constant", ({ api }) => api.getUser("u1")],
       ["http tail", "constant", async ({ api }) => {
@@ -296,11 +377,12 @@ export const SCENARIOS: Scenario[] = [
     },
     operations: [
       ["ws history of a short chat", "constant", ({ ann }) => ann.history("room:r")],
-      ["live open", "constant", openChat],
+      ["live open", "constant", (world) => inChat(world)],
       ["http send", "constant", ({ api }) => api.send(message(ROOM))],
       ["http getUser", "constant", ({ api }) => api.getUser("ann")],
       ["http cluster, getStats, getConfig", "constant", ({ api }) => Promise.all([api.cluster(), api.getStats(), api.getConfig()])],
       ["http metrics, healthz, readyz", "constant", ({ api }) => Promise.all([api.metrics(), api.healthz(), api.readyz()])],
+      ["http setLogFilter", "once", ({ api }) => api.setLogFilter({ filter: "error" })],
       ["http listRooms, busiest", "linear", ({ api }) => api.listRooms()],
       ["http listRooms by name, all pages", "linear", ({ api }) => allPages((after) => api.listRooms({ order: "name", after, limit: 50 }))],
       removal("clearRoom", (api, room) => api.clearRoom(room)),
