@@ -29,7 +29,7 @@
 //! user's read position shows what this client has received: the room list can overtake live
 //! entries, and the user may read messages on another device.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use rand::RngExt as _;
@@ -70,6 +70,11 @@ pub(super) struct CatchUp {
     /// The rooms tracked without a join. A room is removed once it is missing from two consecutive
     /// complete lists.
     rooms: BTreeMap<String, TrackedRoom>,
+    /// The rooms that wait for a history request, after whether they have no live entries waiting.
+    /// A room may have moved on since it was added.
+    queue: BTreeSet<(bool, String)>,
+    /// The rooms that had a request in flight after the last call to [`Self::requests`].
+    fetching: Vec<String>,
     tags: Tags,
     /// Live entries that were skipped because their room is behind, oldest first.
     buffered: VecDeque<Entry>,
@@ -209,6 +214,8 @@ impl CatchUp {
         Self {
             memberships: HashMap::new(),
             rooms: BTreeMap::new(),
+            queue: BTreeSet::new(),
+            fetching: Vec::new(),
             tags: Tags::default(),
             buffered: VecDeque::new(),
             listing: None,
@@ -233,6 +240,7 @@ impl CatchUp {
         for is_confirmed in self.memberships.values_mut() {
             *is_confirmed = false;
         }
+        self.enqueue_all();
         self.is_reconnect = is_reconnect;
         self.listing = Some(Listing::default());
         self.retry.reset();
@@ -327,20 +335,20 @@ impl CatchUp {
             State::Fetching { skipped, .. } => *skipped = Some(at.clone()),
             State::Discovered | State::Behind => {}
         }
-        if room.state == State::Behind {
-            self.schedule_requests();
-        }
+        self.enqueue(name);
         false
     }
 
     /// Buffers a skipped live entry if its room is behind, and discards it otherwise.
     pub fn buffer(&mut self, entry: Entry) {
         let (stream, position) = entry.stream_and_position();
-        if let Some(room) = room_name(stream).and_then(|room| self.rooms.get_mut(room))
+        if let Some(name) = room_name(stream)
+            && let Some(room) = self.rooms.get_mut(name)
             && room.is_behind()
             && position.is_some()
         {
             room.has_skipped = true;
+            self.enqueue(name);
             if self.buffered.len() == BUFFERED_MAX {
                 self.buffered.pop_front();
             }
@@ -421,7 +429,31 @@ impl CatchUp {
     pub fn resume(&mut self, room: &str, mut stream: Stream) {
         stream.set_seen_max(self.seen_max);
         self.track(room, State::Behind).stream = stream;
-        self.schedule_requests();
+        self.enqueue(room);
+    }
+
+    /// Schedules a history request for a room, if it needs one.
+    fn enqueue(&mut self, name: &str) {
+        if let Some(room) = self.rooms.get(name)
+            && room.state == State::Behind
+        {
+            self.queue.insert((!room.has_skipped, name.to_owned()));
+            self.schedule_requests();
+        }
+    }
+
+    fn enqueue_all(&mut self) {
+        let behind = self
+            .rooms
+            .iter()
+            .filter(|(_, it)| it.state == State::Behind);
+        self.queue = behind
+            .map(|(name, room)| (!room.has_skipped, name.clone()))
+            .collect();
+    }
+
+    fn pending_id(&self, room: &str) -> Option<&str> {
+        self.rooms.get(room)?.pending_id()
     }
 
     fn schedule_requests(&mut self) {
@@ -459,18 +491,15 @@ impl CatchUp {
         }
         // Use the free slots for history requests, starting with the rooms that have live entries
         // waiting.
-        let free_slots = REQUESTS_MAX
-            - self
-                .rooms
-                .values()
-                .filter_map(TrackedRoom::pending_id)
-                .count();
-        let (active, quiet): (Vec<_>, Vec<_>) = self
-            .rooms
-            .iter_mut()
-            .filter(|(_, room)| room.state == State::Behind)
-            .partition(|(_, room)| room.has_skipped);
-        for (name, room) in active.into_iter().chain(quiet).take(free_slots) {
+        let mut fetching = std::mem::take(&mut self.fetching);
+        fetching.retain(|room| self.pending_id(room).is_some());
+        while fetching.len() < REQUESTS_MAX
+            && let Some((_, name)) = self.queue.pop_first()
+        {
+            let room = self.rooms.get_mut(&name);
+            let Some(room) = room.filter(|room| room.state == State::Behind) else {
+                continue;
+            };
             let id = format_id(random.random());
             let request = Request::History {
                 id: &id,
@@ -482,7 +511,9 @@ impl CatchUp {
             };
             texts.push(request.encode());
             room.state = State::Fetching { id, skipped: None };
+            fetching.push(name);
         }
+        self.fetching = fetching;
         texts
     }
 
@@ -495,17 +526,20 @@ impl CatchUp {
 
     /// Returns the room whose in-flight history request has the given ID.
     pub fn room_for_request(&self, id: &str) -> Option<String> {
-        self.rooms
-            .iter()
-            .find(|(_, room)| room.pending_id() == Some(id))
-            .map(|(name, _)| name.clone())
+        let mut rooms = self.fetching.iter();
+        rooms
+            .find(|room| self.pending_id(room) == Some(id))
+            .cloned()
     }
 
     /// Schedules a retry after a temporary rejection of a room's history request or, if `room` is
     /// `None`, of the room list request.
     pub fn schedule_retry(&mut self, now: Instant, room: Option<&str>, random: &mut StdRng) {
-        if let Some(room) = room.and_then(|room| self.rooms.get_mut(room)) {
+        if let Some(name) = room
+            && let Some(room) = self.rooms.get_mut(name)
+        {
             room.state = State::Behind;
+            self.enqueue(name);
         } else if let Some(listing) = &mut self.listing {
             listing.pending_id = None;
         }
@@ -557,6 +591,7 @@ impl CatchUp {
             if !is_joined(&room) {
                 let state = self.initial_state();
                 self.track(&room, state).update_from_list(listed, start);
+                self.enqueue(&room);
             }
             self.memberships.insert(room, true);
         }
@@ -572,6 +607,7 @@ impl CatchUp {
                 room.state = State::Behind;
             }
         }
+        self.enqueue_all();
         if next.is_partial {
             self.listing = Some(Listing::default());
             return self.back_off(now, random);
@@ -613,5 +649,6 @@ impl CatchUp {
                 delivered: Some(end),
             }
         };
+        self.enqueue(name);
     }
 }
