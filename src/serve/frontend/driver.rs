@@ -299,7 +299,10 @@ impl<T: Transport> ConnectionDriver<'_, T> {
 
     /// Reads events into `unread`, unless input is already waiting to be processed.
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.unread.is_empty() && !self.io.protocol.has_own_request() {
+        if self.unread.is_empty()
+            && !self.io.protocol.has_own_request()
+            && !self.session.has_released_request()
+        {
             let server = self.io.server;
             let transport = &mut *self.io.transport;
             let receive = || transport.poll_receive(cx, &server.frames);
@@ -317,7 +320,11 @@ impl<T: Transport> ConnectionDriver<'_, T> {
     async fn process_unread(&mut self) {
         self.session.begin_read();
         while !self.session.must_wait() {
-            if self.io.protocol.has_own_request() {
+            if self.session.has_released_request() {
+                if let Some(waiting) = self.session.execute_released() {
+                    self.io.wait_for(waiting).await;
+                }
+            } else if self.io.protocol.has_own_request() {
                 Box::pin(self.take_own_request()).await;
             } else if let Some(event) = self.unread.pop_front() {
                 let is_compressed = matches!(event, Ok(Event::Deflated(_)));
@@ -344,6 +351,9 @@ impl<T: Transport> ConnectionDriver<'_, T> {
             self.io.wait_for(waiting).await;
         }
         self.session.end_read();
+        if let Some(waiting) = self.session.release_held() {
+            self.io.wait_for(waiting).await;
+        }
         self.session.yield_if_due().await;
     }
 

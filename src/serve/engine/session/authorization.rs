@@ -130,10 +130,15 @@ impl ClientSession<'_> {
         self.router().config.has_archive() && self.session.has_inbox()
     }
 
+    /// Returns whether the user may have passive rooms, and their owners are worth waiting for.
+    pub(super) fn may_activate(&self) -> bool {
+        self.may_have_passive_rooms() && self.usage.now >= self.usage.skip_owner_checks_until
+    }
+
     /// Activates the rooms in which a membership that the session does not know of would overturn a
     /// denial. Returns whether to check again, or `None` if the session is revoked in the meantime.
     pub(super) async fn activate_rooms(&mut self, denials: &[&Denial]) -> Option<bool> {
-        if !self.may_have_passive_rooms() || self.usage.now < self.usage.skip_owner_checks_until {
+        if !self.may_activate() {
             return Some(false);
         }
         let mut rooms: Vec<RoomName> = Vec::new();
@@ -154,16 +159,22 @@ impl ClientSession<'_> {
         if rooms.is_empty() {
             return Some(false);
         }
+        self.activate(rooms).await.map(|()| true)
+    }
+
+    /// Activates those of `rooms` that the user is a member of. Returns `None` if the session is
+    /// revoked in the meantime.
+    pub(super) async fn activate(&mut self, rooms: Vec<RoomName>) -> Option<()> {
         let (done, finished) = oneshot::channel();
         let user = self.session.user().clone();
         let workflow = passive::activate(user, rooms, Caller::new(move |()| _ = done.send(())));
-        self.router()
-            .run_workflow(workflow, Some(self.session.cpu()));
+        let account = self.session.budget().activations();
+        self.router().run_workflow(workflow, Some(&account));
         let finished = timeout(ACTIVATION_TIMEOUT, finished);
         if self.wait_unless_revoked(finished).await?.is_err() {
             self.usage.skip_owner_checks_until = self.usage.now + 2 * OWNER_TIMEOUT;
         }
-        Some(true)
+        Some(())
     }
 
     /// Checks a lasting action, such as a join. If only a membership allows it, returns a lease so

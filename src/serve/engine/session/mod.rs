@@ -8,7 +8,7 @@
 //! 3. checks the client's permissions (`authorization`, `membership`, `tokens`);
 //! 4. submits messages to the moderation callback, if a rule requires it (`moderation`);
 //! 5. calls the embedding application's handler, if there is one (`hooks`);
-//! 6. hands the request to the router (`requests`).
+//! 6. hands the request to the router (`requests`), once a passive room is active (`catch_up`).
 //!
 //! Replies and messages travel back through the outbox of [`crate::router::Session`], the router's
 //! handle to the same client. Three components serve all sessions on a node: `permissions` expires
@@ -27,10 +27,12 @@
 //! - The *backend* is the operator's service at `--access-url`.
 //!
 //! *Invariant:* a session's requests are executed in order, one at a time, and each has a single
-//! permission check. Only `calls` to the backend continue in the background.
+//! permission check. Only `calls` to the backend continue in the background, and only the reads that
+//! `catch_up` holds can be overtaken.
 
 mod authorization;
 mod calls;
+mod catch_up;
 mod commands;
 mod context;
 mod hooks;

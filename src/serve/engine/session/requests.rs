@@ -51,7 +51,7 @@ use crate::router::{MemberStatus, TICK};
 
 /// The remainder of a request that has to wait for the backend, the handler or its next turn. It is
 /// boxed so that idle sessions reserve no memory for it.
-type PendingRequest<'s> = BoxFuture<'s, ()>;
+pub(super) type PendingRequest<'s> = BoxFuture<'s, ()>;
 
 /// Maximum number of attempts to authorize a `join` before it fails with a retryable error. See
 /// [`ClientSession::join`].
@@ -92,7 +92,7 @@ impl ClientSession<'_> {
     pub fn handle<'s>(&'s mut self, input: Input<'s>) -> Option<PendingRequest<'s>> {
         match input {
             Input::Request(request) if self.admit(&request) => {
-                return self.execute(request);
+                return self.execute_or_hold(request);
             }
             // The remaining requests were rate limited or shed, and already have their replies. If
             // one was part of an open message, the router must also reject the later parts, or the

@@ -30,6 +30,7 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tracing::Span;
 
+use super::catch_up::Held;
 use super::context::SessionContext;
 use super::hooks::Hooks;
 use super::membership::ActivatedRooms;
@@ -71,7 +72,7 @@ impl PendingJoin {
 /// The part of a session that is private to its task. Dropping it closes the session in the router.
 ///
 /// For each read, the task calls [`Self::begin_read`], then [`Self::handle`] for each request, then
-/// [`Self::finish_joins`] and [`Self::end_read`].
+/// [`Self::finish_joins`], [`Self::release_held`] and [`Self::end_read`].
 pub struct ClientSession<'a> {
     pub(super) context: &'a SessionContext,
     /// The part that is shared with the router and other tasks.
@@ -82,6 +83,8 @@ pub struct ClientSession<'a> {
     pub(super) batches: Batches,
     /// Joins that are buffered so that their callbacks can run in parallel.
     pub(super) joins: Vec<PendingJoin>,
+    /// Catch-up requests that wait for their rooms' activation, or for their turn after it.
+    pub(super) held: Option<Box<Held>>,
     /// The latest acknowledgement in this read. Acks are cumulative, so only the last one is
     /// forwarded.
     pub(super) ack: Option<Position>,
@@ -153,6 +156,7 @@ impl<'a> ClientSession<'a> {
             hooks: None,
             batches: Batches::default(),
             joins: Vec::new(),
+            held: None,
             ack: None,
             warn_at: None,
             slot,

@@ -18,6 +18,7 @@ use ringpost_messaging::subsystem::SessionHandle as _;
 use ringpost_protocol::client::{Event, InvalidRequest, Request, SendKind};
 use tokio::time::Instant;
 
+use super::catch_up::room_to_catch_up;
 use super::context::SessionContext;
 use super::state::ClientSession;
 use crate::router::Session;
@@ -186,11 +187,9 @@ impl ClientSession<'_> {
 
     /// Returns whether a member asks for what it has missed in a room. After a reconnect, that takes
     /// a request for each room, so only the CPU budget paces them.
-    fn is_catching_up(&self, request: &Request<'_>) -> bool {
-        matches!(request, Request::History { room: Some(room), page, .. }
-            if page.with_changes
-                && page.latest().is_none()
-                && self.session.member_status(room).grant().is_some())
+    pub(super) fn is_catching_up(&self, request: &Request<'_>) -> bool {
+        room_to_catch_up(request)
+            .is_some_and(|room| self.session.member_status(room).grant().is_some())
     }
 
     /// Counts an invalid request and replies with an error.

@@ -14,6 +14,9 @@
 //! Measurement comes too late for work that touches all of a user's rooms, because a hundred
 //! sessions could start it simultaneously. Such work is [booked](UserBudget::book) in advance.
 //!
+//! A user who returns to hundreds of passive rooms needs far more than the burst, but only once,
+//! because the rooms then stay active. Those activations draw on an [`Allowance`] first.
+//!
 //! Anonymous clients have no lasting user ID, so those from one address share an *account*, which
 //! has one user's budget. All accounts also draw on a common `AnonymousBudget`.
 
@@ -50,6 +53,11 @@ const MODEST_BURST_DIVISOR: u32 = 4;
 /// The default `--message-rate`. Lower settings do not shrink the budget, because joins would time
 /// out.
 const MESSAGE_RATE_MIN: u32 = 200;
+/// The size of an [`Allowance`], which covers the default `--max-rooms-per-user` and their queries.
+const ALLOWANCE_US: u32 = 2500 * work::ACTIVATION_US;
+/// How long an [`Allowance`] takes to refill, which is the default `--passivate-after`. It therefore
+/// adds 6% to a user's sustained budget.
+const ALLOWANCE_REFILL_S: u32 = 15 * 60;
 
 /// Derives the per-user CPU budget from a session's message rate, message burst and room limit.
 pub fn rate(message_rate: u32, message_burst: u32, rooms: usize) -> Rate {
@@ -125,6 +133,25 @@ struct Usage {
     turns_end: Duration,
     recent: RecentWork,
     member_listeners: usize,
+    /// Boxed to keep idle users small.
+    allowance: Option<Box<Allowance>>,
+}
+
+/// A second bucket, which pays only for activating the user's rooms.
+#[derive(Debug, Default)]
+struct Allowance {
+    bucket: Bucket,
+    measured: CpuCounter,
+}
+
+impl Allowance {
+    /// Pays for the time measured since the last call, or returns it if the bucket is empty.
+    fn settle(&mut self, now: Duration) -> u32 {
+        let cost = self.measured.take_us();
+        let rate = Rate::new(ALLOWANCE_US / ALLOWANCE_REFILL_S, ALLOWANCE_US);
+        let paid = rate.book(&mut self.bucket, cost, Duration::ZERO, now);
+        paid.map_or(cost, |_| 0)
+    }
 }
 
 impl UserBudget {
@@ -132,6 +159,13 @@ impl UserBudget {
     /// responsible for draining it.
     pub fn measured(&self) -> &CpuCounter {
         &self.measured
+    }
+
+    /// Returns the counter for activating the rooms that the user is a member of. [`Self::charge`]
+    /// drains it.
+    pub fn activations(&self) -> CpuCounter {
+        let allowance = &mut locked(&self.usage).allowance;
+        allowance.get_or_insert_default().measured.clone()
     }
 
     /// Charges estimated and measured time. Returns the user's *debt*, which is the time until the
@@ -147,11 +181,9 @@ impl UserBudget {
         // Record only the estimate: load shedding compares users with backends, whose work is never
         // measured.
         usage.recent.add(estimate_us, now);
-        rate.charge(
-            &mut usage.bucket,
-            estimate_us.saturating_add(measured_us),
-            now,
-        )
+        let unpaid_us = usage.allowance.as_mut().map_or(0, |it| it.settle(now));
+        let cost = estimate_us.saturating_add(measured_us);
+        rate.charge(&mut usage.bucket, cost.saturating_add(unpaid_us), now)
     }
 
     /// Returns how long a session that has observed `debt` must wait for its turn, up to
@@ -218,7 +250,9 @@ impl UserBudget {
 
     fn is_paid(&self, now: Duration) -> bool {
         let usage = locked(&self.usage);
-        usage.bucket.max(usage.booked).is_full(now) && usage.modest_bucket.is_full(now)
+        let allowance = usage.allowance.as_ref().map_or_default(|it| it.bucket);
+        let buckets = [usage.bucket, usage.booked, usage.modest_bucket, allowance];
+        buckets.iter().all(|bucket| bucket.is_full(now))
     }
 }
 
@@ -283,6 +317,28 @@ mod tests {
         budgets.close(&busy);
         budgets.expire(2 * NOW);
         assert!(budgets.by_user.keys().eq([&other]));
+    }
+
+    #[test]
+    fn activating_all_of_a_users_rooms_causes_no_debt_unless_it_is_repeated() {
+        let rate = rate(200, 1000, 1000);
+        let mut budgets = UserBudgets::default();
+        let user = UserId::new("ann").unwrap();
+        let mut debt_after = |rooms: u32, now| {
+            budgets.expire(now);
+            let budget = budgets.open(&user);
+            for _ in 0..rooms {
+                let cost = Duration::from_micros(work::ACTIVATION_US.into());
+                budget.activations().add(cost);
+                budget.charge(&rate, 0, 0, now);
+            }
+            budgets.close(&user);
+            budget.charge(&rate, 0, 0, now)
+        };
+        assert_eq!(debt_after(2000, NOW), Duration::ZERO);
+        // A new session does not renew the allowance, but time does.
+        assert_eq!(debt_after(2000, NOW + 2 * PAUSE_MAX), PAUSE_MAX);
+        assert_eq!(debt_after(2000, 20 * NOW), Duration::ZERO);
     }
 
     #[test]

@@ -9,10 +9,12 @@ use std::process::Command;
 use std::time::Duration;
 
 use ringpost_testkit::backend::{add_members, message, send};
+use ringpost_testkit::client::Client;
+use ringpost_testkit::issuer::{now, sign_with_secret};
 use ringpost_testkit::node::built_binary;
 use ringpost_testkit::postgres::{Postgres, wait_archived, with_archive};
 use ringpost_testkit::workload::Readers;
-use ringpost_testkit::{Cluster, Node};
+use ringpost_testkit::{Cluster, Node, TIMEOUT, scaled, wait_until};
 use serde_json::json;
 
 fn log_statements(database: &Postgres) {
@@ -74,6 +76,50 @@ fn a_short_chat_is_read_from_the_database_only_once() {
         assert_ne!(page["more"], true);
     }
     assert_eq!(message_reads(&database), 1);
+}
+
+#[test]
+fn catching_up_loads_many_passive_rooms_at_once_and_is_not_rate_limited() {
+    const ROOMS: usize = 80;
+    const SECRET: &str = "a secret of at least thirty-two bytes";
+    let cluster = Cluster::reserve(1);
+    let secret = cluster.directory.join("secret").display().to_string();
+    std::fs::write(&secret, SECRET).unwrap();
+    let flags = ["--jwt-secret-file", &secret, "--passivate-after=300ms"];
+    let cluster = cluster.with(&["--message-rate=1", "--message-burst=40"]);
+    let Some((cluster, database)) = with_archive(cluster.with(&flags)) else {
+        return;
+    };
+    let node = &cluster.nodes[0];
+    let mut requests = Vec::new();
+    for number in 0..ROOMS {
+        let room = format!("r{number}");
+        let member = if number == 0 { "bob" } else { "ann" };
+        add_members(node, &room, &[member.into()]);
+        let rooms = format!("/v1/rooms/{room}/messages");
+        let since = node.call_admin("GET", &rooms, "")["top"].take();
+        send(node, &[message("shop", &room, "missed", "hello")]);
+        let request = json!({"type": "history", "id": room, "stream": format!("room:{room}"),
+            "since": since, "changes": true});
+        requests.push(request.to_string());
+    }
+    wait_until(scaled(TIMEOUT), "all rooms are passive", || {
+        node.metric("ringpost_conversations_active") == 0
+    });
+    let token = sign_with_secret(SECRET, &json!({"sub": "ann", "exp": now() + 3600}));
+    let (mut ann, _) = Client::welcomed(&format!("ws://{}/ws?token={token}", node.listen));
+    log_statements(&database);
+
+    ann.send_texts(&requests);
+    for _ in 0..ROOMS {
+        let reply = ann.find(scaled(TIMEOUT), |it| it["id"].is_string());
+        match reply.unwrap() {
+            reply if reply["id"] == "r0" => assert_eq!(reply["error"]["code"], "not_allowed"),
+            reply => assert_eq!(reply["messages"][0]["id"], "missed", "{reply}"),
+        }
+    }
+    let reads = message_reads(&database);
+    assert!((1..ROOMS / 2).contains(&reads), "{reads}");
 }
 
 #[test]

@@ -3,6 +3,7 @@
 
 mod against_cluster;
 mod against_script;
+mod catch_up;
 mod cluster;
 mod conversations;
 mod load;
