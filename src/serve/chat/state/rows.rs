@@ -145,6 +145,15 @@ impl Rows {
         groups.map(|(room, _)| room)
     }
 
+    /// Like [`Self::with_tallies`], starting at `first`.
+    pub fn with_tallies_from(&self, first: &RoomName) -> impl Iterator<Item = &RoomName> + use<'_> {
+        let groups = self.groups.range(StreamKey::Room(first.clone())..);
+        groups.filter_map(|(stream, group)| match stream {
+            StreamKey::Room(room) if group.has_tally() => Some(room),
+            _ => None,
+        })
+    }
+
     /// Returns whether any room has a tally.
     pub fn has_tallies(&self) -> bool {
         self.tallies > 0

@@ -1,9 +1,10 @@
 //! A hash map of streams that is optimized for memory.
 
+use std::collections::BTreeSet;
 use std::hash::{BuildHasher as _, RandomState};
 
 use hashbrown::HashTable;
-use ringpost_common::id::StreamKey;
+use ringpost_common::id::{RoomName, StreamKey};
 
 use crate::model::Stream;
 
@@ -13,6 +14,8 @@ use crate::model::Stream;
 pub(super) struct StreamMap {
     table: HashTable<Box<(StreamKey, Stream)>>,
     hasher: RandomState,
+    /// The rooms in `table`, for listing them by name.
+    rooms: BTreeSet<RoomName>,
 }
 
 impl StreamMap {
@@ -32,6 +35,9 @@ impl StreamMap {
 
     /// Inserts a stream. The key must not be present.
     pub(super) fn insert(&mut self, key: StreamKey, stream: Stream) {
+        if let StreamKey::Room(room) = &key {
+            self.rooms.insert(room.clone());
+        }
         let hash = self.hasher.hash_one(&key);
         let hasher = &self.hasher;
         let new = Box::new((key, stream));
@@ -45,6 +51,9 @@ impl StreamMap {
         let hasher = &self.hasher;
         let found = self.table.find_entry(hash, |stream| stream.0 == *key);
         let (removed, _) = found.ok()?.remove();
+        if let StreamKey::Room(room) = key {
+            self.rooms.remove(room);
+        }
         if self.table.len() < self.table.capacity() / 8 {
             self.table
                 .shrink_to_fit(|stream| hasher.hash_one(&stream.0));
@@ -55,6 +64,10 @@ impl StreamMap {
     /// Returns all streams, in nondeterministic order.
     pub(super) fn iter(&self) -> impl ExactSizeIterator<Item = (&StreamKey, &Stream)> {
         self.table.iter().map(|stream| (&stream.0, &stream.1))
+    }
+
+    pub(super) fn rooms(&self) -> &BTreeSet<RoomName> {
+        &self.rooms
     }
 
     pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = (&StreamKey, &mut Stream)> {

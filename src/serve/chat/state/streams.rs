@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
-use ringpost_common::id::StreamKey;
+use ringpost_common::id::{RoomName, StreamKey};
 use ringpost_replication::{Millis, Offset};
 
 use crate::model::limits::{LOW_WATERMARK_BYTES, shrink};
@@ -51,6 +51,11 @@ impl Streams {
     /// Returns the streams that have messages, in nondeterministic order.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = (&StreamKey, &Stream)> {
         self.map.iter()
+    }
+
+    /// Returns the rooms that have messages, sorted, starting at `first`.
+    pub fn rooms_from(&self, first: &RoomName) -> impl Iterator<Item = &RoomName> + use<'_> {
+        self.map.rooms().range::<RoomName, _>(first..)
     }
 
     /// Returns the number of streams that have messages.

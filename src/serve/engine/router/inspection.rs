@@ -113,7 +113,11 @@ impl Inspections {
         }
         let shard = shards.lock(part);
         let unix_ms = self.clock.unix_ms();
-        let names = listed_rooms(&shard, |room| room.as_str().starts_with(prefix));
+        let range = RoomRange {
+            prefix: prefix.to_owned(),
+            ..RoomRange::default()
+        };
+        let names = listed_rooms(&shard, &range, usize::MAX);
         let rooms: Vec<_> = names
             .into_iter()
             .filter_map(|room| room_summary(&shard, view, room, unix_ms))
@@ -138,33 +142,39 @@ impl Inspections {
         }
         let shard = shards.lock(part);
         let unix_ms = self.clock.unix_ms();
-        let names = listed_rooms(&shard, |room| range.contains(room)).into_iter();
+        let limit = range.limit.into();
+        let names = listed_rooms(&shard, range, limit).into_iter();
         let rooms = names.filter_map(|room| room_summary(&shard, view, room, unix_ms));
         let served = shard.streams.served_partitions();
         RoomsInRange {
-            rooms: rooms.take(range.limit.into()).collect(),
+            rooms: rooms.take(limit).collect(),
             partitions: served.map(PartitionId::get).collect(),
             more: part + 1 < shards.count(),
         }
     }
 }
 
-/// Returns a shard's matching conversations, and its other matching rooms that have messages or
-/// present users.
-fn listed_rooms(shard: &Shard, matches: impl Fn(&RoomName) -> bool) -> BTreeSet<&RoomName> {
-    let partitions = shard.streams.partitions();
-    let served = partitions.ids().filter_map(|id| partitions.of(id).served());
-    let stored = served.flat_map(|(replica, _)| {
-        let with_messages = replica.streams().iter().map(|(stream, _)| stream);
-        with_messages.chain(replica.rows().with_tallies())
-    });
-    let stored = stored.filter_map(|stream| match stream {
-        StreamKey::Room(room) => Some(room),
-        StreamKey::Inbox(_) => None,
-    });
+/// Returns a shard's conversations in a range, and its other rooms that have messages or present
+/// users. It may omit those after the first `limit`.
+fn listed_rooms<'a>(shard: &'a Shard, range: &RoomRange, limit: usize) -> BTreeSet<&'a RoomName> {
     let held = shard.presence.held_rooms();
-    let present = held.filter(|room| shard.presence.user_count(room) > 0);
-    stored.chain(present).filter(|room| matches(room)).collect()
+    let present = held.filter(|room| range.contains(room) && shard.presence.user_count(room) > 0);
+    let mut rooms: BTreeSet<_> = present.collect();
+    // No name sorts before a space, and none starts with an invalid prefix.
+    let Ok(first) = RoomName::new(range.prefix.as_str().max(" ")) else {
+        return rooms;
+    };
+    let first = range.after.as_ref().map_or(&first, |it| it.max(&first));
+    let mut add = |sorted: &mut dyn Iterator<Item = &'a RoomName>| {
+        let later = sorted.skip_while(|room| Some(*room) == range.after.as_ref());
+        rooms.extend(later.take_while(|room| range.contains(room)).take(limit));
+    };
+    let partitions = shard.streams.partitions();
+    for (replica, _) in partitions.ids().filter_map(|id| partitions.of(id).served()) {
+        add(&mut replica.streams().rooms_from(first));
+        add(&mut replica.rows().with_tallies_from(first));
+    }
+    rooms
 }
 
 fn session_details(view: &View, session: &Session, since: u64) -> Option<SessionDetails> {

@@ -135,7 +135,7 @@ pub struct RoomState {
 }
 
 /// Selects the first rooms in name order that match `prefix`, `after` and `before`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RoomRange {
     pub prefix: String,
     /// The last room on the previous page.
