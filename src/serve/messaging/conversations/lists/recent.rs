@@ -17,7 +17,9 @@ use super::order::Order;
 pub const LIFETIME: Duration = Duration::from_secs(2);
 /// Maximum number of rooms in all orders, at about 70 bytes each. When it is reached, no order is
 /// added, and the next page sorts again.
-const ROOMS_MAX: usize = 200_000;
+pub const ROOMS_MAX: usize = 200_000;
+/// The same, for a user whose orders already have this many rooms.
+const USER_ROOMS_MAX: usize = ROOMS_MAX / 10;
 
 /// Identifies the request that an order can answer.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -54,7 +56,7 @@ impl RecentOrders {
             return;
         }
         orders.remove(&page);
-        if orders.rooms + weight(&order) <= ROOMS_MAX {
+        if orders.rooms + weight(&order) <= ROOMS_MAX && orders.user_rooms(&page) < USER_ROOMS_MAX {
             orders.rooms += weight(&order);
             orders.by_page.insert(page, (order, sorted_at));
         }
@@ -77,6 +79,14 @@ impl RecentOrders {
 }
 
 impl Orders {
+    /// Returns the size of all orders of a page's user, which are adjacent to it.
+    fn user_rooms(&self, page: &NextPage) -> usize {
+        let is_own = |(other, _): &(&NextPage, _)| other.user == page.user;
+        let before = self.by_page.range(..page).rev().take_while(is_own);
+        let after = self.by_page.range(page..).take_while(is_own);
+        before.chain(after).map(|(_, (it, _))| weight(it)).sum()
+    }
+
     fn remove(&mut self, page: &NextPage) -> Option<(Order, Duration)> {
         let found = self.by_page.remove(page)?;
         self.rooms -= weight(&found.0);

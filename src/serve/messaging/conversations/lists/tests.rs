@@ -54,6 +54,7 @@ fn names(page: &Conversations) -> String {
 /// listen to those with `unheard`.
 struct Model {
     node: TestNode,
+    user: UserId,
     orders: RecentOrders,
     rooms: BTreeMap<RoomName, Result<Summary, Outcome>>,
     /// The archive returns at most this many rooms with their content.
@@ -69,6 +70,7 @@ impl Model {
         let room = |(room, ts_ms)| (name(room), Ok(found(ts_ms, 9)));
         Self {
             node: TestNode::among(&["n1"]).with_archive(),
+            user: UserId::new("ann").unwrap(),
             orders: RecentOrders::default(),
             rooms: rooms.into_iter().map(room).collect(),
             rows_max: usize::MAX,
@@ -136,7 +138,7 @@ impl Model {
     }
 
     fn list(&self, selection: impl Into<RoomSelection>) -> Conversations {
-        let user = UserId::new("ann").unwrap();
+        let user = self.user.clone();
         let requester = Requester {
             session: Some(SessionId(1)),
             ..Requester::new(user.clone(), None)
@@ -300,6 +302,19 @@ fn a_whole_list_takes_work_in_proportion_to_its_rooms() {
             assert!(model.work.get() <= 4 * listed, "{:?}", model.work);
         }
     }
+}
+
+#[test]
+fn one_users_abandoned_lists_leave_space_for_anothers_order() {
+    let mut model = Model::numbered("active", 4000);
+    for limit in 1..=u32::try_from(recent::ROOMS_MAX / 4000).unwrap() {
+        model.page(None, limit);
+    }
+    model.user = UserId::new("bob").unwrap();
+    let first = model.page(None, 10);
+    model.work.set(0);
+    model.page(Some(&first), 10);
+    assert_eq!(model.work.get(), 20);
 }
 
 #[test]
