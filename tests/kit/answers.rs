@@ -279,12 +279,19 @@ impl Variant {
 
     /// Runs a command that must succeed, and returns its standard output.
     fn command(&self, args: &[&str]) -> String {
+        let output = self.try_command(args);
+        output.unwrap_or_else(|error| panic!("{args:?}: {error}"))
+    }
+
+    /// Runs a command, and returns its standard output, or its standard error if it fails.
+    fn try_command(&self, args: &[&str]) -> Result<String, String> {
         let mut command = Command::new(built_binary());
         let node = format!("--node=http://{}", self.node().admin);
         let output = command.args(args).arg(node).output().unwrap();
-        let error = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "{args:?}: {error}");
-        String::from_utf8(output.stdout).unwrap()
+        if !output.status.success() {
+            return Err(String::from_utf8_lossy(&output.stderr).into_owned());
+        }
+        Ok(String::from_utf8(output.stdout).unwrap())
     }
 
     fn import(&self, lines: &str) {
@@ -301,10 +308,12 @@ impl Variant {
             if lines.contains(&format!(r#"{{"type":"room","room":"{room}""#)) {
                 continue;
             }
-            let plain = from.command(&["export", "--room", &room]);
+            let plain = match from.try_command(&["export", "--room", &room]) {
+                Err(error) if error.contains("there is no room") => continue,
+                plain => plain.unwrap(),
+            };
             assert!(!plain.contains(r#""type":"room""#), "{room} is missing");
-            let has_more_than_header = plain.lines().count() > 1;
-            self.converted.extend(has_more_than_header.then_some(room));
+            self.converted.push(room);
             lines += &plain;
         }
         self.import(&lines);

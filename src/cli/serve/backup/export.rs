@@ -33,11 +33,17 @@ const WAITING_MAX: usize = 10_000;
 /// Exports all conversations, one room, or what one user can see.
 pub async fn export(args: ExportArgs) -> CommandResult {
     let exported = run(&args).await;
-    exported.map_err(|error| format!("{error}; the export is incomplete"))?;
+    let is_found = exported.map_err(|error| format!("{error}; the export is incomplete"))?;
+    if !is_found && let Some(room) = &args.room {
+        let message =
+            format!("there is no room {room}: it has neither members nor stored messages");
+        return Err(printable(&message).into());
+    }
     Ok(ExitCode::SUCCESS)
 }
 
-async fn run(args: &ExportArgs) -> Result<(), String> {
+/// Writes the export. Returns `false`, and writes nothing, if `--room` does not exist.
+async fn run(args: &ExportArgs) -> Result<bool, String> {
     let mut node = Node::new(&args.node).map_err(|failure| failure.message)?;
     let rooms = match (&args.room, &args.user) {
         (Some(room), _) => vec![Some(room.as_str().to_owned())],
@@ -98,11 +104,14 @@ async fn run(args: &ExportArgs) -> Result<(), String> {
         }
         output.end_room().map_err(unwritable)?;
     }
-    output.write(&[]).map_err(unwritable)?;
+    if args.room.is_some() && output.bytes == 0 {
+        return Ok(false);
+    }
+    output.start().map_err(unwritable)?;
     output.to.flush().map_err(unwritable)?;
     totals.bytes = output.bytes;
     progress.show(100, totals);
-    Ok(())
+    Ok(true)
 }
 
 fn query_of(room: Option<&str>, user: Option<&UserId>) -> String {
@@ -229,10 +238,19 @@ impl<W: Write> Output<W> {
         self.write(&lines.unwrap_or_default())
     }
 
+    /// Writes the header, unless it has been written.
+    fn start(&mut self) -> io::Result<()> {
+        if self.bytes == 0 {
+            self.bytes = HEADER.len() as u64 + 1;
+            writeln!(self.to, "{HEADER}")?;
+        }
+        Ok(())
+    }
+
     /// Writes lines, after the header if they are the first.
     fn write(&mut self, lines: &[String]) -> io::Result<()> {
-        let header = (self.bytes == 0).then_some(HEADER);
-        for line in header.into_iter().chain(lines.iter().map(String::as_str)) {
+        for line in lines {
+            self.start()?;
             self.bytes += line.len() as u64 + 1;
             writeln!(self.to, "{line}")?;
         }

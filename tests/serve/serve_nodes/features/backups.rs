@@ -368,3 +368,11 @@ fn only_its_owner_can_read_an_export() {
     let mode = fs::metadata(&path).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
 }
+
+#[test]
+fn exporting_a_room_that_does_not_exist_fails() {
+    let cluster = with_archive(&[]);
+    let node = &cluster.nodes[0];
+    assert!(export(node, &[]).is_empty());
+    refused(node, &["export", "--room=nope"], &["there is no room nope"]);
+}

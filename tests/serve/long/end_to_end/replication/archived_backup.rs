@@ -993,9 +993,8 @@ fn an_export_can_be_imported_and_selects_a_room_or_a_user() {
     wait_passive(&old);
     assert_eq!(export(&old, &[]), exported);
     let ticket = export(&old, &["--room", "ticket"]);
-    let (header, lines) = ticket.split_at(ticket.find('\n').expect("a line") + 1);
+    let (_, lines) = ticket.split_at(ticket.find('\n').expect("a line") + 1);
     assert!(lines.lines().count() == 7 && exported.ends_with(lines));
-    assert_eq!(export(&old, &["--room", "missing"]), header);
     let messages = |export: &str| -> Vec<String> {
         let lines = export
             .lines()
