@@ -108,8 +108,8 @@ pub struct Options {
     pub backoff_min: Duration,
     /// The maximum delay before the first reconnect attempt. Defaults to 1 second.
     ///
-    /// This ceiling doubles after each failure. The actual delay is random (full jitter), which
-    /// spreads out the clients of a failed node.
+    /// This ceiling doubles with each attempt, until a connection lasts 10 seconds. The actual
+    /// delay is random (full jitter), which spreads out the clients of a failed node.
     pub backoff_first: Duration,
     /// The upper bound on the reconnect delay. Defaults to 30 seconds, and is at least
     /// [`Self::backoff_min`] and [`Self::backoff_first`].
