@@ -21,7 +21,7 @@ import { View } from "./view.js";
 /** @typedef {import("./view.js").Job} Job */
 /**
  * A message with all changes applied up to offset `asOf`.
- * @typedef {{message: SentMessage, asOf: number}} Line
+ * @typedef {{key: string, message: SentMessage, asOf: number}} Line
  */
 
 /** The largest page size that nodes allow. */
@@ -87,7 +87,7 @@ export class Timeline extends View {
    */
   restore({ messages, hasOlder }) {
     this.#set(
-      messages.map((message) => ({ message, asOf: 0 })),
+      messages.map((message) => ({ key: keyOf(message), message, asOf: 0 })),
       hasOlder,
     );
     this.isLoaded = true;
@@ -234,6 +234,7 @@ export class Timeline extends View {
    */
   #linesOf({ messages, top }) {
     return messages.map((message) => ({
+      key: keyOf(message),
       message: toSnapshot(message, this.host.user()),
       asOf: top.offset,
     }));
@@ -244,7 +245,7 @@ export class Timeline extends View {
    * @param {boolean} hasOlder
    */
   #set(lines, hasOlder, hasNewer = this.hasNewer) {
-    this.#lines = new Map(lines.map((line) => [keyOf(line.message), line]));
+    this.#lines = new Map(lines.map((line) => [line.key, line]));
     this.hasOlder = hasOlder;
     this.hasNewer = hasNewer;
     this.wantsOlder &&= hasOlder;
@@ -283,8 +284,9 @@ export class Timeline extends View {
     if (hasReached(this.top, message)) return;
     this.top = positionOf(message);
     if (this.hasNewer) return;
-    this.#lines.delete(keyOf(message));
-    this.#lines.set(keyOf(message), { message, asOf: message.offset });
+    const key = keyOf(message);
+    this.#lines.delete(key);
+    this.#lines.set(key, { key, message, asOf: message.offset });
     this.version += 1;
     // Do not trim during a load, because a page of older messages must line up with the first
     // message.
