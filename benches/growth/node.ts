@@ -136,7 +136,7 @@ export class Node implements AsyncDisposable {
   /** Runs a `ringpost` command, against the admin address unless it names another. */
   async cli(...words: string[]): Promise<void> {
     if (!words.includes("--node")) words.push("--node", this.admin);
-    const { stdout } = await promisify(execFile)("bash", ["-c", '"$@" >/dev/null && times', "-", binary, ...words]);
+    const { stdout } = await promisify(execFile)("bash", ["--norc", "-c", '"$@" >/dev/null && times', "-", binary, ...words]);
     // The second line has the command's user and system time.
     for (const [, minutes, seconds] of stdout.split("\n")[1].matchAll(/(\d+)m([\d.,]+)s/g)) {
       commandsMs += (Number(minutes) * 60 + Number(seconds.replace(",", "."))) * 1000;

@@ -403,7 +403,7 @@ export const SCENARIOS: Scenario[] = [
     unit: "conversations in a file",
     usualSize: 100,
     operations: [
-      ["cli restore", "linear", ({ node }) => node.cli("restore", "--from", join(node.directory, "backup")), async ({ node, size }) => {
+      ["cli restore", "linear", ({ node }) => node.cli("restore", "--from", join(node.directory, "backup")).then(() => node.archived()), async ({ node, size }) => {
         await using source = await Node.start();
         await source.cli("import", source.lines(chatLines("c", size)));
         await source.cli("backup", "--to", join(node.directory, "backup"));
