@@ -5,12 +5,10 @@
 //! catch-up requests of one read are therefore *held*, and their rooms are activated together. They
 //! then run before any further input, under the usual limits.
 
-use std::collections::VecDeque;
-
 use futures_util::FutureExt as _;
 use ringpost_common::id::RoomName;
 use ringpost_messaging::subsystem::SessionHandle as _;
-use ringpost_protocol::client::{Page, Request};
+use ringpost_protocol::client::Request;
 
 use super::requests::PendingRequest;
 use super::state::ClientSession;
@@ -19,14 +17,6 @@ use crate::router::MemberStatus;
 /// Maximum number of held requests, which is how many the client libraries have in flight. When it
 /// is reached, their rooms are activated at once.
 const HELD_MAX: usize = 32;
-
-/// The history requests that a session holds, oldest first.
-#[derive(Debug, Default)]
-pub(super) struct Held {
-    requests: VecDeque<(String, RoomName, Page)>,
-    /// Whether their rooms have been activated. No request is added after that.
-    is_released: bool,
-}
 
 /// Returns the room in which a request asks for everything after a position.
 pub(super) fn room_to_catch_up<'r>(request: &'r Request<'_>) -> Option<&'r RoomName> {

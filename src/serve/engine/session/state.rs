@@ -11,6 +11,7 @@
 //! - *Lease:* a session's authorization for one subscription, including its basis and expiry. It is
 //!   unrelated to the node's lease in the cluster. See [`Lease`].
 
+use std::collections::VecDeque;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,15 +23,15 @@ use ringpost_base::id::Quoted;
 use ringpost_base::limits::rate::Bucket;
 use ringpost_chat::Position;
 use ringpost_common::error::CloseCode;
+use ringpost_common::id::RoomName;
 use ringpost_common::util::span;
 use ringpost_messaging::auth::access::{Basis, Lease};
 use ringpost_messaging::subsystem::SessionHandle as _;
-use ringpost_protocol::client::{Event, Join, JoinRoom, RequestId};
+use ringpost_protocol::client::{Event, Join, JoinRoom, Page, RequestId};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tracing::Span;
 
-use super::catch_up::Held;
 use super::context::SessionContext;
 use super::hooks::Hooks;
 use super::membership::ActivatedRooms;
@@ -67,6 +68,14 @@ impl PendingJoin {
     pub fn basis(&self) -> Basis {
         self.granted.map_or(Basis::Request, |lease| lease.basis)
     }
+}
+
+/// The history requests that a session holds, oldest first.
+#[derive(Debug, Default)]
+pub(super) struct Held {
+    pub requests: VecDeque<(String, RoomName, Page)>,
+    /// Whether their rooms have been activated. No request is added after that.
+    pub is_released: bool,
 }
 
 /// The part of a session that is private to its task. Dropping it closes the session in the router.

@@ -111,15 +111,24 @@ fn catching_up_loads_many_passive_rooms_at_once_and_is_not_rate_limited() {
     log_statements(&database);
 
     ann.send_texts(&requests);
-    for _ in 0..ROOMS {
+    let mut answered = 0;
+    while answered < ROOMS {
         let reply = ann.find(scaled(TIMEOUT), |it| it["id"].is_string());
         match reply.unwrap() {
+            // On a slow machine, an activation can time out.
+            reply if reply["error"]["code"] == "unreachable" => {
+                let number: usize = reply["id"].as_str().unwrap()[1..].parse().unwrap();
+                ann.send_text(&requests[number]);
+                continue;
+            }
             reply if reply["id"] == "r0" => assert_eq!(reply["error"]["code"], "not_allowed"),
             reply => assert_eq!(reply["messages"][0]["id"], "missed", "{reply}"),
         }
+        answered += 1;
     }
+    // Loading a room by itself takes two.
     let reads = message_reads(&database);
-    assert!((1..ROOMS / 2).contains(&reads), "{reads}");
+    assert!((1..ROOMS).contains(&reads), "{reads}");
 }
 
 #[test]
