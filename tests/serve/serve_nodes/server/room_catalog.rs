@@ -59,8 +59,8 @@ fn pages_contain_every_room_of_partitions_that_have_many() {
     let messages = rooms.iter().map(|room| message("shop", room, "m", "hello"));
     send(node, &messages.collect::<Vec<_>>());
     let list = |query| all_rooms(node, 200, query);
-    assert!(names(&list("")) == rooms);
-    assert!(names(&list("&prefix=t2")) == rooms[1000..2000]);
+    assert_eq!(names(&list("")), rooms);
+    assert_eq!(names(&list("&prefix=t2")), rooms[1000..2000]);
     assert_eq!(names(&list("&prefix=t1234")), ["t1234"]);
 }
 
