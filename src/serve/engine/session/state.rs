@@ -11,6 +11,7 @@
 //! - *Lease:* a session's authorization for one subscription, including its basis and expiry. It is
 //!   unrelated to the node's lease in the cluster. See [`Lease`].
 
+use std::collections::VecDeque;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,10 +23,11 @@ use ringpost_base::id::Quoted;
 use ringpost_base::limits::rate::Bucket;
 use ringpost_chat::Position;
 use ringpost_common::error::CloseCode;
+use ringpost_common::id::RoomName;
 use ringpost_common::util::span;
 use ringpost_messaging::auth::access::{Basis, Lease};
 use ringpost_messaging::subsystem::SessionHandle as _;
-use ringpost_protocol::client::{Event, Join, JoinRoom, RequestId};
+use ringpost_protocol::client::{Event, Join, JoinRoom, Page, RequestId};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tracing::Span;
@@ -68,10 +70,18 @@ impl PendingJoin {
     }
 }
 
+/// The history requests that a session holds, oldest first.
+#[derive(Debug, Default)]
+pub(super) struct Held {
+    pub requests: VecDeque<(String, RoomName, Page)>,
+    /// Whether their rooms have been activated. No request is added after that.
+    pub is_released: bool,
+}
+
 /// The part of a session that is private to its task. Dropping it closes the session in the router.
 ///
 /// For each read, the task calls [`Self::begin_read`], then [`Self::handle`] for each request, then
-/// [`Self::finish_joins`] and [`Self::end_read`].
+/// [`Self::finish_joins`], [`Self::release_held`] and [`Self::end_read`].
 pub struct ClientSession<'a> {
     pub(super) context: &'a SessionContext,
     /// The part that is shared with the router and other tasks.
@@ -82,6 +92,8 @@ pub struct ClientSession<'a> {
     pub(super) batches: Batches,
     /// Joins that are buffered so that their callbacks can run in parallel.
     pub(super) joins: Vec<PendingJoin>,
+    /// Catch-up requests that wait for their rooms' activation, or for their turn after it.
+    pub(super) held: Option<Box<Held>>,
     /// The latest acknowledgement in this read. Acks are cumulative, so only the last one is
     /// forwarded.
     pub(super) ack: Option<Position>,
@@ -153,6 +165,7 @@ impl<'a> ClientSession<'a> {
             hooks: None,
             batches: Batches::default(),
             joins: Vec::new(),
+            held: None,
             ack: None,
             warn_at: None,
             slot,
