@@ -244,7 +244,8 @@ impl Entry {
             return step_bytes >= self.message.body_len() / 8;
         }
         let has_text_steps = !self.steps_through(Offset::MAX).is_empty();
-        let log = self.reaction_log();
+        // Each reaction to a loaded message has already been reported.
+        let log = self.reaction_log().filter(|_| !self.is_loaded());
         has_text_steps || log.is_none_or(|log| log.is_worth_compacting(unix_ms))
     }
 

@@ -131,7 +131,7 @@ impl ClientSession<'_> {
     }
 
     /// Returns whether the user may have passive rooms, and their owners are worth waiting for.
-    pub(super) fn may_activate(&self) -> bool {
+    fn may_activate(&self) -> bool {
         self.may_have_passive_rooms() && self.usage.now >= self.usage.skip_owner_checks_until
     }
 
@@ -141,25 +141,31 @@ impl ClientSession<'_> {
         if !self.may_activate() {
             return Some(false);
         }
-        let mut rooms: Vec<RoomName> = Vec::new();
-        for Denial { reason, assumed } in denials {
-            let assumed = assumed.as_deref();
-            let Some(assumed) = assumed.filter(|assumed| assumed.permissions.is_none()) else {
-                continue;
-            };
-            // A backend may allow every message to a plain room, so ask its owner only once. A
-            // rejection needs the owner anyway.
-            let activated = &mut self.usage.activated;
-            if matches!(reason, Reason::Rejected(_))
-                || activated.get_or_insert_default().insert(&assumed.room)
-            {
-                rooms.push(assumed.room.clone());
-            }
-        }
+        let rooms = denials.iter().filter_map(|it| self.room_to_activate(it));
+        let rooms: Vec<_> = rooms.collect();
         if rooms.is_empty() {
             return Some(false);
         }
         self.activate(rooms).await.map(|()| true)
+    }
+
+    /// Returns whether [`Self::activate_rooms`] would have to wait before allowing an action. The
+    /// caller must then activate its room.
+    pub(super) fn needs_activation(&mut self, action: Action<'_>) -> bool {
+        self.may_activate()
+            && self
+                .check_for_lease(Basis::Request, action)
+                .is_err_and(|denial| self.room_to_activate(&denial).is_some())
+    }
+
+    fn room_to_activate(&mut self, Denial { reason, assumed }: &Denial) -> Option<RoomName> {
+        let assumed = assumed.as_deref().filter(|it| it.permissions.is_none())?;
+        // A backend may allow every message to a plain room, so ask its owner only once. A rejection
+        // needs the owner anyway.
+        let activated = &mut self.usage.activated;
+        let is_due = matches!(reason, Reason::Rejected(_))
+            || activated.get_or_insert_default().insert(&assumed.room);
+        is_due.then(|| assumed.room.clone())
     }
 
     /// Activates those of `rooms` that the user is a member of. Returns `None` if the session is

@@ -7,6 +7,7 @@
 
 use futures_util::FutureExt as _;
 use ringpost_common::id::RoomName;
+use ringpost_messaging::auth::access::Action;
 use ringpost_messaging::subsystem::SessionHandle as _;
 use ringpost_protocol::client::Request;
 
@@ -29,16 +30,19 @@ pub(super) fn room_to_catch_up<'r>(request: &'r Request<'_>) -> Option<&'r RoomN
 }
 
 impl ClientSession<'_> {
-    /// Executes a request, unless it catches up on a room that may be passive.
+    /// Executes a request, unless it catches up on a room that may have to be activated first.
     pub(super) fn execute_or_hold<'s>(
         &'s mut self,
         request: Request<'s>,
     ) -> Option<PendingRequest<'s>> {
         let may_be_passive = room_to_catch_up(&request).is_some_and(|room| {
-            self.may_activate()
-                && !self.has_released_request()
-                && !self.session.is_in(room)
+            let is_subscriber = self.session.is_in(room);
+            !self.has_released_request()
                 && self.session.member_status(room) == MemberStatus::NoMember
+                && self.needs_activation(Action::History {
+                    room,
+                    is_subscriber,
+                })
         });
         match request {
             Request::History {
@@ -62,6 +66,8 @@ impl ClientSession<'_> {
         held.is_released = true;
         let rooms = held.requests.iter().map(|(_, room, _)| room.clone());
         let rooms = rooms.collect();
+        // Earlier messages must not wait for the archive.
+        self.flush();
         Some(self.activate(rooms).map(drop).boxed())
     }
 

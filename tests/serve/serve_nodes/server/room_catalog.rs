@@ -62,6 +62,8 @@ fn pages_contain_every_room_of_partitions_that_have_many() {
     assert_eq!(names(&list("")), rooms);
     assert_eq!(names(&list("&prefix=t2")), rooms[1000..2000]);
     assert_eq!(names(&list("&prefix=t1234")), ["t1234"]);
+    // Some partitions have more of these than fit on a page.
+    assert_eq!(names(&all_rooms(node, 1, "&prefix=t12")), rooms[200..300]);
 }
 
 #[test]

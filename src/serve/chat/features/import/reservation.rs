@@ -10,8 +10,8 @@ use ringpost_common::error::Outcome;
 use ringpost_common::id::{RoomName, StreamKey, UserId};
 use ringpost_replication::{EpochId, Offset};
 
-use crate::features::archived_rows;
 use crate::features::import_progress::RESERVED;
+use crate::features::{archived_rows, reactions, upkeep};
 use crate::model::{Consumer, Key, Operation, Row, Stream};
 use crate::state::STUB_BYTES;
 use crate::transaction::{Event, Transaction, View};
@@ -111,6 +111,9 @@ impl Reservation {
         let is_unchanged =
             !ticket.is_changing && Ticket::new(tx.view(), &room).as_ref() == Some(ticket);
         if !is_unchanged || !tx.view().status.may_advance_horizon {
+            // Reactions to a popular message would wait for longer than the import retries.
+            reactions::compact_soon(tx, &room);
+            upkeep::compact_urgent(tx);
             return Err(Outcome::Busy);
         }
         tx.replica().budget().check_backend_fits(STUB_BYTES)?;

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::ChangeKind::React;
+use crate::features::import::{Reservation, Ticket};
 
 impl Node {
     /// Returns a node whose message `a` has this many reactions, all of them archived.
@@ -59,5 +60,20 @@ fn a_lone_reaction_is_readable_at_once_and_reaches_the_archive_later() {
     assert_eq!(page.messages().0[0].reactions.count(), 701);
     node.advance(10);
     node.archive(usize::MAX);
+    assert_eq!(node.archived_reactions(), 701);
+}
+
+#[test]
+fn an_import_does_not_wait_for_more_reactions() {
+    let mut node = Node::with_reactions(700);
+    node.react("late");
+    let attempts = [(); 2].map(|()| {
+        node.archive(usize::MAX);
+        node.store.write_to(&node.world.context(), &room(), |tx| {
+            let ticket = Ticket::new(tx.view(), &room()).unwrap();
+            Reservation::new(tx, &name(), &ticket, 1).map(drop)
+        })
+    });
+    assert_eq!(attempts, [Err(Outcome::Busy), Ok(())]);
     assert_eq!(node.archived_reactions(), 701);
 }
