@@ -9,12 +9,12 @@ PT_INTERP, PT_NOTE = 3, 4
 GLIBC_ABI_TAG = struct.pack("<III4s", 4, 16, 1, b"GNU\0")
 
 
-def describe(path):
+def checksum(path):
+    return hashlib.sha256(Path(path).read_bytes()).hexdigest()[:12]
+
+
+def linkage(path):
     data = Path(path).read_bytes()
-    return f"{_linkage(data)}, SHA-256 `{hashlib.sha256(data).hexdigest()[:12]}`"
-
-
-def _linkage(data):
     if not data.startswith(b"\x7fELF\x02\x01"):  # 64-bit, little-endian
         return "unknown linkage"
     table, entry_size, entries = struct.unpack_from("<32xQ14xHH", data)

@@ -4,7 +4,7 @@ import datetime
 import os
 import statistics
 
-from . import BenchError, binary, machine
+from . import BenchError, binary, log, machine
 
 
 def number(value):
@@ -25,20 +25,29 @@ def table(head, rows):
 
 
 def conditions(results, programs, options):
-    """Lists the conditions that a reader needs to interpret and reproduce the results."""
+    """Lists the conditions that a reader needs to interpret the results, and logs the raw details."""
+    _log_details(results, options)
     versions = ", ".join(f"{program.name} {program.version()}" for program in dict.fromkeys(programs))
-    shown = ("warmup", "seconds", "rate", "window", "receivers", "connections", "ramp", "hold", "rooms")
-    settings = ", ".join(f"`{name}` {vars(options)[name]:.10g}" for name in shown if name in options)
     lines = [
         f"- Measured on {datetime.date.today()} with {machine.describe()}.",
         f"- Versions: {versions}.",
-        f"- Ringpost binary: {_origin(options)}, {binary.describe(os.environ['RINGPOST_BIN'])}.",
-        f"- Options: `runs` {results.rounds}, {settings}.",
+        f"- Ringpost binary: {_origin(options)}, {binary.linkage(os.environ['RINGPOST_BIN'])}.",
+        f"- Runs: {results.rounds}, with {options.warmup:g} s of warmup and {options.seconds:g} s per measurement.",
     ]
     if load := [run["other_load"] for runs in results.runs.values() for run in runs if "other_load" in run]:
         lines.append(f"- Background load: median {statistics.median(load):.2f} cores, maximum {max(load):.2f}.")
-    problems = [f"- **Problem** ({case}): {'; '.join(texts)}." for case, texts in results.problems.items()]
-    return lines + (problems or ["- No message was lost, duplicated, reordered, or corrupted, and no run failed."])
+    if faulty := ", ".join(dict.fromkeys(case.system.label for case in results.problems)):
+        return [*lines, f"- Some runs of {faulty} failed or had faults, such as lost messages."]
+    return [*lines, "- No message was lost, duplicated, reordered, or corrupted, and no run failed."]
+
+
+def _log_details(results, options):
+    shown = ("warmup", "seconds", "rate", "window", "receivers", "connections", "ramp", "hold", "rooms")
+    settings = " ".join(f"--{name} {vars(options)[name]:.10g}" for name in shown if name in options)
+    log(f"options: --runs {results.rounds} {settings}")
+    log(f"binary: SHA-256 {binary.checksum(os.environ['RINGPOST_BIN'])}")
+    for case, texts in results.problems.items():
+        log(f"problem ({case}): {'; '.join(texts)}")
 
 
 def _origin(options):

@@ -18,8 +18,11 @@ OURS, PEER = (Case(SYSTEMS[name], 3, full_load) for name in ("ringpost", "nats")
 
 
 def conditions(results, built_with=None):
-    with patch.dict(os.environ, RINGPOST_BIN=sys.executable):
-        return "\n".join(report.conditions(results, [], Namespace(built_with=built_with)))
+    """Returns the text for the page, and the text for the terminal."""
+    options = Namespace(built_with=built_with, warmup=1, seconds=2.5, rate=2000)
+    logged = []
+    with patch.dict(os.environ, RINGPOST_BIN=sys.executable), patch.object(report, "log", logged.append):
+        return "\n".join(report.conditions(results, [], options)), "\n".join(logged)
 
 
 class Tests(unittest.TestCase):
@@ -33,21 +36,32 @@ class Tests(unittest.TestCase):
     def test_all_losses_are_reported_but_only_ringposts_fail_the_run(self):
         results = Results()
         results.record(PEER, {"faults": {"lost": 2}})
-        self.assertIn("(NATS, 3 nodes, full load): 2 lost", conditions(results))
+        page, terminal = conditions(results)
+        self.assertIn("(NATS, 3 nodes, full load): 2 lost", terminal)
+        self.assertIn("Some runs of NATS failed or had faults", page)
+        self.assertNotIn("2 lost", page)
+        self.assertNotIn("No message was lost", page)
         results.check()
         results.record(OURS, {"faults": {"lost": 1}})
         self.assertRaises(BenchError, results.check)
 
     def test_the_report_names_a_build_command_only_if_it_is_known(self):
-        self.assertIn("binary: supplied in `RINGPOST_BIN`, ", conditions(Results()))
-        self.assertIn("binary: built with `just dist`, ", conditions(Results(), "just dist"))
+        self.assertIn("binary: supplied in `RINGPOST_BIN`, ", conditions(Results())[0])
+        self.assertIn("binary: built with `just dist`, ", conditions(Results(), "just dist")[0])
+
+    def test_the_checksum_and_the_options_go_only_to_the_terminal(self):
+        page, terminal = conditions(Results())
+        self.assertIn("1 s of warmup and 2.5 s per measurement", page)
+        for detail in (binary.checksum(sys.executable), "--rate 2000"):
+            self.assertIn(detail, terminal)
+            self.assertNotIn(detail, page)
 
     def test_the_linkage_is_read_from_the_binary(self):
         def linkage(kind, content):
             header = struct.pack("<32sQ14xHH6x", b"\x7fELF\x02\x01", 64, 56, 1)
             segment = struct.pack("<I4xQ16xQ16x", kind, 120, len(content))
             with patch("pathlib.Path.read_bytes", return_value=header + segment + content):
-                return binary.describe("ringpost").partition(",")[0]
+                return binary.linkage("ringpost")
 
         self.assertEqual(linkage(binary.PT_NOTE, binary.GLIBC_ABI_TAG), "statically linked with glibc")
         self.assertEqual(linkage(binary.PT_NOTE, b""), "statically linked with musl")
