@@ -7,7 +7,7 @@ use std::pin::Pin;
 use std::sync::{Arc, LazyLock};
 use std::task::{Context, Poll};
 
-use rustls::crypto::{CryptoProvider, ring};
+use rustls::crypto::{CryptoProvider, aws_lc_rs};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{CertificateError, ClientConfig, OtherError, RootCertStore};
@@ -220,11 +220,7 @@ impl fmt::Debug for RootCertificates {
 /// Returns the cryptography for all TLS connections. It is not installed as the process-wide
 /// default, which belongs to the application that embeds Ringpost.
 pub fn crypto_provider() -> Arc<CryptoProvider> {
-    #[expect(
-        deprecated,
-        reason = "`ring` has no post-quantum key exchange, which SECURITY.md documents"
-    )]
-    Arc::new(ring::default_provider())
+    Arc::new(aws_lc_rs::default_provider())
 }
 
 /// Builds an HTTP/1.1 client configuration that trusts `roots`.

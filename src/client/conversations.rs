@@ -45,13 +45,11 @@ pub struct Conversation {
     /// from the point at which it is closed.
     pub unread: u64,
     /// The number of unread messages that mention the member.
-    #[serde(default)]
     pub mentions: u64,
     /// The room data set by the backend, as a serialized JSON object.
-    #[serde(default = "empty_object", deserialize_with = "raw_json")]
+    #[serde(deserialize_with = "raw_json")]
     pub data: String,
     /// The member's preferences for the room.
-    #[serde(default)]
     pub prefs: Prefs,
     /// The member's read position.
     pub read: Position,
@@ -62,7 +60,6 @@ pub struct Conversation {
     /// `None` if the session is not yet subscribed to the room.
     pub start: Option<Position>,
     /// When the user became a member, in milliseconds since the Unix epoch.
-    #[serde(default)]
     pub added_ts: u64,
     /// The last non-silent message, or `None` if none is visible to the member. A body over 512
     /// bytes is replaced with a preview and marked as [truncated](Message::truncated).
@@ -98,7 +95,7 @@ pub struct Member {
     /// The member cannot see, and so has not read, the messages whose `ts` is at most this.
     pub hidden_through_ts: Option<u64>,
     /// The member data set by the backend, as a serialized JSON object.
-    #[serde(default = "empty_object", deserialize_with = "raw_json")]
+    #[serde(deserialize_with = "raw_json")]
     pub data: String,
 }
 
@@ -119,7 +116,7 @@ impl Default for Prefs {
     fn default() -> Self {
         Self {
             alerts: Alerts::All,
-            data: empty_object(),
+            data: "{}".to_owned(),
         }
     }
 }
@@ -149,11 +146,6 @@ pub enum Alerts {
     Mentions,
     /// No messages. The room is muted.
     None,
-}
-
-/// The default for `data`, which older nodes omit.
-fn empty_object() -> String {
-    "{}".to_owned()
 }
 
 /// A member's permissions in a room.

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use ringpost_base::util::raw_json::OwnedJson;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
@@ -368,7 +369,7 @@ impl Entry {
 // body's raw JSON.
 impl<'de> Deserialize<'de> for Entry {
     fn deserialize<D: Deserializer<'de>>(entry: D) -> Result<Self, D::Error> {
-        let text = Box::<RawValue>::deserialize(entry)?;
+        let text = OwnedJson::deserialize(entry)?;
         let r#type = message_type(text.get()).unwrap_or_default();
         Self::parse(&r#type, text.get()).map_err(serde::de::Error::custom)
     }
@@ -420,7 +421,7 @@ impl Message {
 
 /// Deserializes any JSON value into its original text, without parsing it.
 pub(super) fn raw_json<'de, D: Deserializer<'de>, T: From<String>>(body: D) -> Result<T, D::Error> {
-    Box::<RawValue>::deserialize(body).map(|body| String::from(Box::<str>::from(body)).into())
+    OwnedJson::deserialize(body).map(|body| String::from(body).into())
 }
 
 /// The recipient of a message.
@@ -837,7 +838,8 @@ mod tests {
         let at = r#"{"epoch":"e","offset":3}"#;
         let list = reply(&format!(
             r#"{{"type":"rooms","id":"l","unread":0,
-            "rooms":[{{"room":"r","permissions":"r","unread":0,"read":{at},"top":{at},"last":{message}}}]}}"#
+            "rooms":[{{"room":"r","permissions":"r","unread":0,"read":{at},"top":{at},"last":{message},
+            "mentions":0,"data":{{}},"prefs":{{"alerts":"all","data":{{}}}},"added_ts":0}}]}}"#
         ));
         let list: crate::Conversations = list.page().unwrap();
         assert_eq!(list.rooms[0].last.as_ref(), Some(first));
@@ -864,7 +866,7 @@ mod tests {
         let at = r#"{"epoch":"e","offset":3}"#;
         let list = reply(&format!(
             r#"{{"type":"rooms","id":"l","unread":1,"rooms":[{{"room":"r","permissions":"r","unread":2,"mentions":1,
-            "read":{at},"top":{at},"data":{{"n":1.50}},"prefs":{{"alerts":"mentions","data":{{"pin":1}}}}}}]}}"#
+            "read":{at},"top":{at},"added_ts":0,"data":{{"n":1.50}},"prefs":{{"alerts":"mentions","data":{{"pin":1}}}}}}]}}"#
         ));
         let room = list.page::<Conversations>().unwrap().rooms.remove(0);
         assert_eq!((room.mentions, &*room.data), (1, r#"{"n":1.50}"#));

@@ -9,8 +9,9 @@ use std::fmt;
 
 use serde::de::{Deserialize, Deserializer, Error as _, MapAccess, SeqAccess, Visitor};
 use serde::{Serialize, Serializer};
-use serde_json::value::RawValue;
 use serde_json::{Map, Value};
+
+use super::raw_json::RawJson;
 
 /// Parses any JSON value nested fewer than 128 levels deep. For duplicate keys, the last one wins.
 pub fn parse_value(json: &[u8]) -> serde_json::Result<Value> {
@@ -52,7 +53,7 @@ pub struct Verbatim<'a>(pub &'a str);
 
 impl Serialize for Verbatim<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let json = serde_json::from_str::<&RawValue>(self.0).inspect_err(
+        let json = serde_json::from_str::<RawJson<'_>>(self.0).inspect_err(
             |error| tracing::error!(%error, "a body is not JSON; the backend gets null"),
         );
         json.ok().serialize(serializer)

@@ -9,3 +9,4 @@ pub mod key_file;
 pub mod lock;
 pub mod map;
 pub mod networks;
+pub mod raw_json;

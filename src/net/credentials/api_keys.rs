@@ -1,6 +1,6 @@
 //! API keys, which authenticate backends and operators on the admin port.
 
-use ring::digest::{self, SHA256};
+use aws_lc_rs::digest::{self, SHA256};
 use ringpost_base::config::NodeConfig;
 use ringpost_base::util::key_file::{self, Secret, SecretError};
 

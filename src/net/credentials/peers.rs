@@ -17,18 +17,18 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::{fmt, io};
 
+use aws_lc_rs::hmac;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose,
     PKCS_ED25519, SerialNumber,
 };
-use ring::hmac;
 use ringpost_base::config::{ConfigError, NodeConfig, PeerAuthConfig};
 use ringpost_base::id::NodeId;
 use ringpost_base::tls::{certificates, crypto_provider, private_key};
 use ringpost_base::util::key_file::{self, SecretError};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor};
-use rustls::crypto::ring::Ticketer;
+use rustls::crypto::aws_lc_rs::Ticketer;
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls13_signature};
 use rustls::pki_types::{
     CertificateDer, DnsName, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName, TrustAnchor, UnixTime,
@@ -176,8 +176,8 @@ impl Credentials {
         key: PrivateKeyDer<'static>,
     ) -> Result<Self, rustls::Error> {
         let mut provider = Arc::unwrap_or_clone(crypto_provider());
-        // rustls picks P-384 whenever both ends have it, in whatever order. That costs several times
-        // as much as the rest of a handshake.
+        // Each forwarded WebSocket takes a handshake, so only the cheapest group is offered. Given
+        // the choice, rustls picks one that costs several times as much.
         provider
             .kx_groups
             .retain(|it| it.name() == NamedGroup::X25519);

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use ringpost_base::config::ConfigError;
 use ringpost_base::tls::{certificates, crypto_provider, private_key};
 use rustls::ServerConfig;
-use rustls::crypto::ring::Ticketer;
+use rustls::crypto::aws_lc_rs::Ticketer;
 use rustls::server::NoServerSessionStorage;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;

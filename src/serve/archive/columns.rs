@@ -6,6 +6,7 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
 
+use ringpost_base::util::raw_json::RawJson;
 use ringpost_chat::features::room_data;
 use ringpost_chat::{
     Count, EpochId, Key, Mentions, Message, MessageRecord, MessageState, Meta, OFFSET_END,
@@ -15,7 +16,6 @@ use ringpost_common::id::{RoomName, SessionId, StreamKey, UserId};
 use ringpost_protocol::client::is_request_id;
 use ringpost_protocol::wire::Wire as _;
 use serde::{Deserialize, Serialize};
-use serde_json::value::RawValue;
 
 use super::store::ArchiveError;
 
@@ -231,7 +231,7 @@ impl<'a> MessageColumns<'a> {
             state: MessageState::ALL.into_iter().find(is_state),
             ..Meta::default()
         };
-        let is_json = |text: &str| serde_json::from_str::<&RawValue>(text).is_ok();
+        let is_json = |text: &str| serde_json::from_str::<RawJson<'_>>(text).is_ok();
         let fits =
             |text: &str| text.is_empty() || text.len() <= Meta::TEXT_BYTES_MAX && is_json(text);
         let is_valid = UserId::check(self.sender).is_ok()

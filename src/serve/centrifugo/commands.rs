@@ -1,6 +1,7 @@
 //! Validates client commands and translates them into requests. Nothing here depends on the
 //! client's subscription state.
 
+use core::fmt::NumBuffer;
 use std::borrow::Cow;
 use std::sync::Arc;
 
@@ -54,13 +55,13 @@ impl MessageIds {
     /// ID, so the message is stored only once.
     fn for_command(&mut self, command_id: u32) -> String {
         let mut id = String::with_capacity(REQUEST_ID_BYTES_MAX);
-        id.extend(["m", itoa::Buffer::new().format(command_id), "."]);
+        id.extend(["m", command_id.format_into(&mut NumBuffer::new()), "."]);
         // This adds 11 characters, so the ID still fits in a `RequestId` without allocating.
         URL_SAFE_NO_PAD.encode_string(self.random.to_le_bytes(), &mut id);
         // Clients use ID 0 for every command that needs no reply, so add a counter.
         if command_id == 0 {
             self.unnumbered += 1;
-            id.extend([".", itoa::Buffer::new().format(self.unnumbered)]);
+            id.extend([".", self.unnumbered.format_into(&mut NumBuffer::new())]);
         }
         id
     }

@@ -4,12 +4,12 @@
 use bytes::{Buf as _, Bytes};
 use memchr::memchr2;
 use prost::Message as _;
+use ringpost_base::util::raw_json::RawJson;
 use ringpost_common::error::CloseCode;
 use ringpost_protocol::client::centrifugo::proto::{Command, Reply};
 use ringpost_protocol::client::json::objects;
 use ringpost_protocol::websocket::frame;
 use serde::Deserialize;
-use serde_json::value::RawValue;
 
 use super::messages::disconnected;
 
@@ -86,7 +86,7 @@ impl Format {
             (Ok(command), end) => (Ok(command), end),
             // If this is at least valid JSON, salvage its ID for the error reply, and continue with
             // the commands after it.
-            (Err(_), _) => match first_value::<&RawValue>(&rest)? {
+            (Err(_), _) => match first_value::<RawJson<'_>>(&rest)? {
                 (Ok(json), end) => (
                     Err(serde_json::from_str(json.get()).unwrap_or_default()),
                     end,

@@ -281,10 +281,10 @@ impl Provider {
 
 #[cfg(test)]
 mod tests {
+    use aws_lc_rs::hmac;
     use base64::Engine as _;
     use base64::engine::general_purpose::URL_SAFE_NO_PAD;
     use futures_util::FutureExt as _;
-    use ring::hmac;
     use ringpost_messaging::auth::login::provider::key_set;
     use serde_json::json;
 

@@ -1,8 +1,8 @@
 //! Client permissions, and the tokens that grant them.
 
+use aws_lc_rs::hmac;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use ring::hmac;
 use ringpost_net::runtime::clock::Clock as _;
 use serde_json::{Map, json};
 

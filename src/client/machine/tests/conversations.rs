@@ -41,7 +41,7 @@ fn listed(room: &str, read: u64, top: u64) -> Value {
 /// and live entries begin after `start`.
 fn listed_from(room: &str, read: u64, top: u64, start: u64) -> Value {
     json!({"room": room, "permissions": "rw", "unread": 0, "read": at(read), "top": at(top), "start": at(start),
-        "last": message(room, top)})
+        "last": message(room, top), "mentions": 0, "data": {}, "prefs": {"alerts": "all", "data": {}}, "added_ts": 0})
 }
 
 /// A client with catch-up enabled, and its current connection.

@@ -164,7 +164,8 @@ impl Conversation {
             .last();
         let last = last.and_then(|(offset, _)| self.entry(offset, top));
         let room = json!({"room": ROOM, "permissions": "rw", "unread": 0, "read": at(read), "top": at(top),
-            "start": at(listener.start), "last": last});
+            "start": at(listener.start), "last": last, "mentions": 0, "data": {},
+            "prefs": {"alerts": "all", "data": {}}, "added_ts": 0});
         json!({"type": "rooms", "id": id, "unread": 0, "rooms": [room]})
     }
 

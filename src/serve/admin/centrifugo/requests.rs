@@ -7,9 +7,10 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
+use aws_lc_rs::digest::{SHA256, digest};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use ring::digest::{SHA256, digest};
+use ringpost_base::util::raw_json::RawJson;
 use ringpost_chat::{OFFSET_END, Position, Resume};
 use ringpost_common::error::{CloseCode, Rejection};
 use ringpost_common::id::{RoomName, SessionId};
@@ -25,7 +26,6 @@ use ringpost_protocol::client::{
 };
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer};
-use serde_json::value::RawValue;
 
 use super::error::ApiError;
 
@@ -163,7 +163,7 @@ impl<'a> Batch<'a> {
         #[derive(Default, Deserialize)]
         struct Fields<'a> {
             #[serde(borrow)]
-            commands: Option<Vec<&'a RawValue>>,
+            commands: Option<Vec<RawJson<'a>>>,
             parallel: Option<bool>,
         }
 
@@ -181,8 +181,9 @@ impl<'a> Batch<'a> {
         })
     }
 
-    fn command(json: &'a RawValue) -> Result<(&'static str, Command<'a>), ParseError> {
-        let fields: Option<BTreeMap<String, Option<&RawValue>>> = serde_json::from_str(json.get())?;
+    fn command(json: RawJson<'a>) -> Result<(&'static str, Command<'a>), ParseError> {
+        let fields: Option<BTreeMap<String, Option<RawJson<'_>>>> =
+            serde_json::from_str(json.get())?;
         let Some(fields) = fields else {
             return Ok(("", Command::Rejected(ApiError::BAD_REQUEST)));
         };
@@ -210,7 +211,7 @@ pub(super) struct LegacyCommand<'a> {
 impl<'a> LegacyCommand<'a> {
     /// Parses the body of `/api`, which contains at least one command, usually one per line.
     pub fn parse_all(json: &'a [u8]) -> Result<Vec<Self>, ParseError> {
-        let values = serde_json::Deserializer::from_slice(json).into_iter::<&RawValue>();
+        let values = serde_json::Deserializer::from_slice(json).into_iter::<RawJson<'_>>();
         let commands = values
             .take(COMMANDS_MAX + 1)
             .map(|value| Self::parse(value?))
@@ -222,28 +223,25 @@ impl<'a> LegacyCommand<'a> {
         }
     }
 
-    fn parse(json: &'a RawValue) -> Result<Self, ParseError> {
+    fn parse(json: RawJson<'a>) -> Result<Self, ParseError> {
         #[derive(Default, Deserialize)]
         struct Fields<'a> {
             id: Option<u32>,
             #[serde(borrow)]
-            method: Option<&'a RawValue>,
+            method: Option<RawJson<'a>>,
             #[serde(borrow)]
-            params: Option<&'a RawValue>,
+            params: Option<RawJson<'a>>,
         }
 
         let fields: Fields<'_> = parse_object(json.get().as_bytes())?;
-        let method = fields.method.map_or("0", RawValue::get);
+        let method = fields.method.map_or("0", RawJson::get);
         let method = match method.parse::<usize>() {
             Ok(number) => METHODS[..NUMBERED_METHODS]
                 .get(number)
                 .map_or_else(String::new, ToString::to_string),
             Err(_) => serde_json::from_str::<String>(method)?.to_ascii_lowercase(),
         };
-        let command = Command::parse(
-            &method,
-            fields.params.map_or("{}", RawValue::get).as_bytes(),
-        );
+        let command = Command::parse(&method, fields.params.map_or("{}", RawJson::get).as_bytes());
         Ok(Self {
             id: fields.id.unwrap_or_default(),
             command: command.unwrap_or(Command::Rejected(ApiError::BAD_REQUEST)),
@@ -260,7 +258,7 @@ pub(super) struct Publish<'a> {
     pub channel: Option<String>,
     pub channels: Option<Vec<String>>,
     #[serde(borrow, default, deserialize_with = "any_value")]
-    data: Option<&'a RawValue>,
+    data: Option<RawJson<'a>>,
     b64data: Option<String>,
     skip_history: Option<bool>,
     tags: Option<BTreeMap<String, String>>,
@@ -358,10 +356,10 @@ pub(super) struct Subscribe<'a> {
     pub channel: Option<String>,
     expire_at: Option<i64>,
     #[serde(borrow)]
-    info: Option<&'a RawValue>,
+    info: Option<RawJson<'a>>,
     b64info: Option<String>,
     #[serde(borrow)]
-    data: Option<&'a RawValue>,
+    data: Option<RawJson<'a>>,
     b64data: Option<String>,
     recover_since: Option<StreamPosition>,
     #[serde(rename = "override")]
@@ -497,7 +495,7 @@ pub(super) struct Refresh<'a> {
     expired: Option<bool>,
     expire_at: Option<i64>,
     #[serde(borrow)]
-    info: Option<&'a RawValue>,
+    info: Option<RawJson<'a>>,
 }
 
 impl Refresh<'_> {
@@ -572,16 +570,14 @@ fn parse_object<'a, T: Deserialize<'a> + Default>(json: &'a [u8]) -> Result<T, P
 }
 
 /// Deserializes any JSON value, preserving `null` instead of mapping it to `None`.
-fn any_value<'de, D: Deserializer<'de>>(
-    deserializer: D,
-) -> Result<Option<&'de RawValue>, D::Error> {
-    <&RawValue>::deserialize(deserializer).map(Some)
+fn any_value<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<RawJson<'de>>, D::Error> {
+    RawJson::deserialize(deserializer).map(Some)
 }
 
 /// Returns a JSON payload of at most `bytes_max` bytes. The base64 form in `encoded` takes
 /// precedence over `plain`.
 fn payload<'a>(
-    plain: Option<&'a RawValue>,
+    plain: Option<RawJson<'a>>,
     encoded: Option<&str>,
     bytes_max: usize,
 ) -> Result<Option<Cow<'a, str>>, ApiError> {

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use ringpost_base::id::NodeId;
+use ringpost_base::util::raw_json::{OwnedJson, RawJson};
 use ringpost_chat::Position;
 use ringpost_common::id::SessionId;
 use ringpost_protocol::api::sessions::NodeReport;
@@ -11,12 +12,11 @@ use ringpost_protocol::client::centrifugo::publication_tags;
 use ringpost_protocol::client::presence::ClientEntry;
 use serde::ser::SerializeMap as _;
 use serde::{Serialize, Serializer};
-use serde_json::value::RawValue;
 
 use super::error::ApiError;
 
 /// A command's encoded result, or its error.
-pub(super) type MethodResult = Result<Box<RawValue>, ApiError>;
+pub(super) type MethodResult = Result<OwnedJson, ApiError>;
 
 /// The response to one command, or the outcome for one channel of a broadcast.
 #[derive(Serialize)]
@@ -105,7 +105,7 @@ pub(super) struct History<'a> {
 /// A message in a [`History`].
 #[derive(Serialize)]
 pub(super) struct Publication<'a> {
-    data: Option<&'a RawValue>,
+    data: Option<RawJson<'a>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     info: Option<ClientInfo<'a>>,
     offset: u64,
@@ -137,9 +137,9 @@ pub(super) struct ClientInfo<'a> {
     user: &'a str,
     pub client: String,
     #[serde(skip_serializing_if = "Option::is_none")]
-    conn_info: Option<&'a RawValue>,
+    conn_info: Option<RawJson<'a>>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    chan_info: Option<&'a RawValue>,
+    chan_info: Option<RawJson<'a>>,
 }
 
 impl<'a> ClientInfo<'a> {
@@ -235,12 +235,12 @@ impl<'a> Node<'a> {
 }
 
 /// Serializes a result to raw JSON.
-pub(super) fn encoded(result: &impl Serialize) -> Box<RawValue> {
-    serde_json::value::to_raw_value(result).expect("results are serializable")
+pub(super) fn encoded(result: &impl Serialize) -> OwnedJson {
+    OwnedJson::of(result).expect("results are serializable")
 }
 
 /// Wraps previously validated JSON for embedding in a result. Returns `None` for an empty string.
-fn raw(json: &str) -> Option<&RawValue> {
+fn raw(json: &str) -> Option<RawJson<'_>> {
     serde_json::from_str(json).ok()
 }
 

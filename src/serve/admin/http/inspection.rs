@@ -9,6 +9,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use ringpost_base::id::Quoted;
 use ringpost_base::util::json::to_vec;
+use ringpost_base::util::raw_json::OwnedJson;
 use ringpost_chat::OFFSET_END;
 use ringpost_common::error::ErrorCode;
 use ringpost_common::id::StreamKey;
@@ -21,7 +22,6 @@ use ringpost_protocol::client::{checked_room, checked_user};
 use ringpost_protocol::inspect::{Activity, Inspection};
 use ringpost_protocol::websocket::handshake::set_headers;
 use serde::{Deserialize, Serialize};
-use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 use utoipa::{IntoParams, ToSchema};
 
@@ -56,7 +56,7 @@ struct Stats {
     now: u64,
     /// Each node's report, keyed by node ID.
     #[schema(value_type = BTreeMap<String, Report>, inline)]
-    nodes: BTreeMap<String, Box<RawValue>>,
+    nodes: BTreeMap<String, OwnedJson>,
     /// The IDs of live nodes that did not respond.
     missing: Vec<String>,
 }

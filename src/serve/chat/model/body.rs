@@ -3,9 +3,9 @@
 //! Without these limits, a single message could block an inbox. A recipient that cannot parse the
 //! message never acknowledges it, and so receives it again on every reconnect.
 
+use ringpost_base::util::raw_json::RawJson;
 use ringpost_common::error::{ErrorCode, Rejection};
 use ringpost_common::util::json_text::string_end;
-use serde_json::value::RawValue;
 
 /// Maximum nesting depth of arrays and objects in a body. `serde_json` parses up to 127 levels, and
 /// the enclosing message uses one of them.
@@ -38,7 +38,7 @@ impl From<BodyError> for Rejection {
 /// Checks that `body` is a single JSON value within the limits, and returns it with surrounding
 /// whitespace trimmed.
 pub fn check_body(body: &str) -> Result<&str, BodyError> {
-    let value: &RawValue = serde_json::from_str(body).map_err(|_| BodyError::NotJson)?;
+    let value: RawJson<'_> = serde_json::from_str(body).map_err(|_| BodyError::NotJson)?;
     check_body_limits(value.get())
 }
 

@@ -7,11 +7,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use ringpost_base::util::raw_json::RawJson;
 use ringpost_common::error::Outcome;
 use ringpost_common::rpc::invalid;
 use ringpost_common::util::json_text::unescaped;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use serde_json::value::RawValue;
 use utoipa::ToSchema;
 
 /// Maximum size of a room's data as JSON, in bytes.
@@ -19,7 +19,7 @@ pub const ROOM_DATA_BYTES_MAX: usize = 8 * 1024;
 /// Maximum size of a member's data as JSON, in bytes. It applies separately to [`Prefs::data`].
 pub const MEMBER_DATA_BYTES_MAX: usize = 1024;
 
-type Fields<'a> = BTreeMap<String, &'a RawValue>;
+type Fields<'a> = BTreeMap<String, RawJson<'a>>;
 
 /// A cheaply cloneable JSON object. The default is the empty object, which does not allocate.
 ///
@@ -150,7 +150,7 @@ impl PrefsPatch {
 
     /// The inverse of [`Self::body`].
     pub(crate) fn from_body(body: &str) -> Option<Self> {
-        let (alerts, data): (_, &RawValue) = serde_json::from_str(body).ok()?;
+        let (alerts, data): (_, RawJson<'_>) = serde_json::from_str(body).ok()?;
         let data = Data::parse(data.get())?;
         Some(Self { alerts, data })
     }

@@ -5,7 +5,7 @@ use std::cell::RefCell;
 use std::fmt;
 use std::sync::Arc;
 
-use ring::digest::{Context, SHA256};
+use aws_lc_rs::digest::{Context, SHA256};
 use ringpost_common::error::{MessageState, Outcome};
 use ringpost_common::id::{SessionId, StreamKey, UserId};
 use ringpost_common::rpc::{invalid, safe_integer};

@@ -8,9 +8,9 @@
 use std::borrow::Cow;
 use std::ops::Range;
 
+use ringpost_base::util::raw_json::RawJson;
 use ringpost_common::util::json_text::{decoded_len, prefix, range_within};
 use serde::Deserialize;
-use serde_json::value::RawValue;
 
 use super::part::{Part, parts_of};
 
@@ -42,9 +42,9 @@ impl<'a> Addition<'a> {
         #[serde(deny_unknown_fields)]
         struct WithParts<'a> {
             #[serde(borrow)]
-            parts: &'a RawValue,
+            parts: RawJson<'a>,
             #[serde(borrow)]
-            text: Option<&'a RawValue>,
+            text: Option<RawJson<'a>>,
         }
         if !body.starts_with('{') {
             let text = Some(body);
@@ -52,7 +52,7 @@ impl<'a> Addition<'a> {
         }
         serde_json::from_str(body).map_or(Self::default(), |WithParts { parts, text }| Self {
             parts: Some(parts.get()),
-            text: text.map(RawValue::get),
+            text: text.map(RawJson::get),
         })
     }
 

@@ -2,12 +2,12 @@
 
 use std::fmt;
 
+use ringpost_base::util::raw_json::RawJson;
 use serde::de::{Deserializer as _, MapAccess, Visitor};
-use serde_json::value::RawValue;
 
 /// Splits a list of parts into its elements. Returns `None` unless `json` is a list of objects.
-pub(crate) fn parts_of(json: &str) -> Option<Vec<&RawValue>> {
-    let parts: Vec<&RawValue> = serde_json::from_str(json).ok()?;
+pub(crate) fn parts_of(json: &str) -> Option<Vec<RawJson<'_>>> {
+    let parts: Vec<RawJson<'_>> = serde_json::from_str(json).ok()?;
     let are_objects = parts.iter().all(|part| part.get().starts_with('{'));
     are_objects.then_some(parts)
 }
@@ -39,7 +39,7 @@ impl<'de> Visitor<'de> for Part<'de> {
     }
 
     fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<Self, A::Error> {
-        while let Some((field, value)) = map.next_entry::<Field, &RawValue>()? {
+        while let Some((field, value)) = map.next_entry::<Field, RawJson<'_>>()? {
             let value = Some(value.get());
             match field {
                 Field::Type => self.kind = value,

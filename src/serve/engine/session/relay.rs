@@ -16,10 +16,10 @@ use std::fmt;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 
+use aws_lc_rs::hmac;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
-use ring::hmac;
 use ringpost_base::id::NodeId;
 use ringpost_base::util::lock::locked;
 use ringpost_common::error::Outcome;

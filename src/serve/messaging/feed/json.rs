@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use ring::digest::{SHA256, digest};
+use aws_lc_rs::digest::{SHA256, digest};
 use ringpost_base::id::NodeId;
 use ringpost_base::util::json::{self, AsText, Verbatim};
 use ringpost_chat::{

@@ -1,6 +1,7 @@
 //! Batches the messages from one socket read by recipient, so that routing and queuing happen once
 //! per batch instead of once per message.
 
+use core::fmt::NumBuffer;
 use std::time::Duration;
 
 use ringpost_chat::{Message, Meta, SendCondition};
@@ -135,11 +136,11 @@ impl Batches {
             let bytes = (expected * batch.messages.text().len()).min(FULL_BYTES);
             batch.messages.reserve(expected, bytes);
         }
-        let mut number = itoa::Buffer::new();
+        let mut number = NumBuffer::new();
         let id = if has_receipt {
             &send.id
         } else {
-            number.format(batch.first_id + batch.messages.count())
+            (batch.first_id + batch.messages.count()).format_into(&mut number)
         };
         batch.messages.push_with(id, meta, &send.body);
         self.messages += 1;

@@ -2,9 +2,9 @@
 //!
 //! A message addressed to several users is shorthand for a list with one message per user.
 
+use ringpost_base::util::raw_json::RawJson;
 use ringpost_common::error::{ErrorCode, Rejection};
 use ringpost_common::id::UserId;
-use serde_json::value::RawValue;
 
 use super::{BATCH_MESSAGES_MAX, Fault, bad};
 use crate::client::json::{BackendMessage, parse_backend_message};
@@ -78,7 +78,7 @@ pub fn parse(body: &[u8], message_bytes_max: usize) -> Result<Submission<'_>, Fa
             (item, _) => Submission::One(item),
         });
     }
-    let Ok(list) = serde_json::from_str::<Vec<&RawValue>>(text) else {
+    let Ok(list) = serde_json::from_str::<Vec<RawJson<'_>>>(text) else {
         return Err(bad("the body must be an object or a list of objects"));
     };
     check_count(list.len())?;
@@ -107,7 +107,7 @@ pub fn split(body: &[u8], message_bytes_max: usize) -> Result<Vec<String>, Fault
     let list = serde_json::from_str(whole.get()).unwrap_or_else(|_| vec![whole]);
     let mut bodies = Vec::new();
     let mut copied = 0;
-    for text in list.into_iter().map(RawValue::get) {
+    for text in list.into_iter().map(RawJson::get) {
         if let (Ok(_), Some(users)) = parse_item(text, message_bytes_max) {
             // `users` is a subslice of `text`. Locate it by address, because a search could match
             // identical text in the message body.
@@ -120,7 +120,7 @@ pub fn split(body: &[u8], message_bytes_max: usize) -> Result<Vec<String>, Fault
                 let message = format!("the copies for all `users` exceed {COPIES_BYTES_MAX} bytes");
                 return Err(Fault::new(ErrorCode::TooLarge, message));
             }
-            bodies.extend(recipients.map(|user| format!("{before}[{user}]{after}")));
+            bodies.extend(recipients.map(|user| format!("{before}[{}]{after}", user.get())));
         } else if text.starts_with('{') {
             bodies.push(text.to_owned());
         } else {
@@ -131,7 +131,7 @@ pub fn split(body: &[u8], message_bytes_max: usize) -> Result<Vec<String>, Fault
     Ok(bodies)
 }
 
-fn parse_json(body: &[u8]) -> Result<&RawValue, Fault> {
+fn parse_json(body: &[u8]) -> Result<RawJson<'_>, Fault> {
     let text = std::str::from_utf8(body).map_err(|_| bad("the body is not UTF-8"))?;
     serde_json::from_str(text).map_err(|_| bad("the body is not JSON"))
 }
@@ -158,11 +158,11 @@ fn parse_item(text: &str, message_bytes_max: usize) -> (Result<Item<'_>, Rejecte
     (item, users)
 }
 
-fn parse_user_list(list: &str) -> Result<Vec<&RawValue>, Fault> {
+fn parse_user_list(list: &str) -> Result<Vec<RawJson<'_>>, Fault> {
     serde_json::from_str(list).map_err(|_| bad("`users` must be a list"))
 }
 
-fn parse_user(raw: &RawValue) -> Result<UserId, Rejection> {
+fn parse_user(raw: RawJson<'_>) -> Result<UserId, Rejection> {
     let name = serde_json::from_str::<String>(raw.get());
     checked_user(&name.map_err(|_| client::bad("each of `users` must be a string"))?)
 }

@@ -137,7 +137,7 @@ impl HttpClient {
             Connections::SingleUse => 0,
         };
         let client = Client::builder()
-            .use_preconfigured_tls(Arc::unwrap_or_clone(tls))
+            .tls_backend_preconfigured(Arc::unwrap_or_clone(tls))
             .redirect(redirect::Policy::none())
             .no_proxy()
             .user_agent(concat!("ringpost/", env!("CARGO_PKG_VERSION")))

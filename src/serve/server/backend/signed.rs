@@ -7,11 +7,11 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use aws_lc_rs::{digest, hmac};
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use bytes::Bytes;
 use reqwest::{Method, RequestBuilder, Response, header};
-use ring::{digest, hmac};
 use ringpost_net::credentials::Reloadable;
 use ringpost_net::runtime::clock::{Clock as _, SystemClock};
 use tokio::time::Instant;

@@ -38,8 +38,8 @@ fn output_until(process: &mut KillOnDrop, end: &str) -> Vec<String> {
 
 /// Signs a token for bob with HS256.
 fn token(secret: &[u8]) -> String {
+    use aws_lc_rs::hmac;
     use base64::Engine as _;
-    use ring::hmac;
 
     let encode = |bytes: &[u8]| base64::engine::general_purpose::URL_SAFE_NO_PAD.encode(bytes);
     let claims = json!({"sub": "bob", "exp": 4_000_000_000_u64}).to_string();

@@ -376,3 +376,24 @@ fn exporting_a_room_that_does_not_exist_fails() {
     assert!(export(node, &[]).is_empty());
     refused(node, &["export", "--room=nope"], &["there is no room nope"]);
 }
+
+#[test]
+fn a_key_that_serde_json_reserves_survives_an_export_and_an_import() {
+    const ODD: &str = r#"{"a":{"$serde_json::private::RawValue":"1"}}"#;
+    let odd = ringpost_base::util::json::parse_value(ODD.as_bytes()).unwrap();
+    let exported = |node: &Node| {
+        let output = command(node, &["export"]).output().unwrap();
+        String::from_utf8(output.stdout).unwrap()
+    };
+    let (source, target) = (with_archive(&[]), with_archive(&[]));
+    let node = &source.nodes[0];
+    add_members(node, "r", &["ann".into()]);
+    post(node, json!({"id": "m", "body": odd}));
+    node.call_admin("PATCH", "/v1/rooms/r/data", ODD);
+    let text = exported(node);
+    assert_eq!(text.matches(ODD).count(), 2, "{text}");
+
+    let file = write_file(&target, "export.jsonl", &text);
+    ringpost(&target.nodes[0], &["import", &file]);
+    assert_eq!(exported(&target.nodes[0]).matches(ODD).count(), 2);
+}

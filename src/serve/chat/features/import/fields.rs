@@ -8,10 +8,11 @@ use std::fmt;
 use std::time::UNIX_EPOCH;
 
 use ringpost_base::config::millis;
+use ringpost_base::util::raw_json::RawJson;
 use serde::de::value::MapDeserializer;
-use serde::de::{MapAccess, Visitor};
+use serde::de::{IntoDeserializer, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
-use serde_json::value::RawValue;
+use serde_json::de::StrRead;
 
 /// From here on, a float stands for more than one integer.
 const FLOAT_EXACT_BELOW: u64 = 1 << 53;
@@ -21,7 +22,7 @@ type Respelled = Result<Option<String>, String>;
 
 /// The fields of a JSON object, in their order.
 #[derive(Debug)]
-pub(super) struct Fields<'a>(Vec<(String, Cow<'a, RawValue>)>);
+pub(super) struct Fields<'a>(Vec<(String, Cow<'a, str>)>);
 
 impl<'de> Deserialize<'de> for Fields<'de> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
@@ -37,8 +38,8 @@ impl<'de> Visitor<'de> for Fields<'de> {
     }
 
     fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<Self, A::Error> {
-        while let Some((name, value)) = map.next_entry()? {
-            self.0.push((name, Cow::Borrowed(value)));
+        while let Some((name, value)) = map.next_entry::<_, RawJson<'_>>()? {
+            self.0.push((name, value.get().into()));
         }
         Ok(self)
     }
@@ -52,22 +53,21 @@ impl<'a> Fields<'a> {
         let is_message = fields.get("type") == Some(r#""message""#);
         fields
             .0
-            .retain(|(name, value)| value.get() != "null" || is_message && name == "body");
+            .retain(|(name, value)| value != "null" || is_message && name == "body");
         Ok(fields)
     }
 
     /// Returns a field's JSON.
     pub fn get(&self, name: &str) -> Option<&str> {
         let (_, value) = self.0.iter().find(|(own, _)| own == name)?;
-        Some(value.get())
+        Some(value)
     }
 
     /// Converts IDs to strings, times to integers, and 0 and 1 to booleans.
     pub fn respell(&mut self) -> Result<(), String> {
         for (name, value) in &mut self.0 {
             let invalid = |reason| format!("invalid `{name}`: {reason}");
-            if let Some(json) = respell(name, value.get()).map_err(invalid)? {
-                let json = RawValue::from_string(json).map_err(|error| error.to_string())?;
+            if let Some(json) = respell(name, value).map_err(invalid)? {
                 *value = Cow::Owned(json);
             }
         }
@@ -76,7 +76,11 @@ impl<'a> Fields<'a> {
 
     /// Fills a struct. An error names the field.
     pub fn to<'b, T: Deserialize<'b>>(&'b self) -> Result<T, String> {
-        let entries = self.0.iter().map(|(name, value)| (name.as_str(), &**value));
+        let open = |(name, value): &'b (String, Cow<'_, str>)| {
+            (name.as_str(), serde_json::Deserializer::from_str(value))
+        };
+        let mut readers: Vec<_> = self.0.iter().map(open).collect();
+        let entries = readers.iter_mut().map(|(name, it)| (*name, Reader(it)));
         let map = MapDeserializer::<_, serde_json::Error>::new(entries);
         serde_path_to_error::deserialize(map).map_err(|error| {
             let reason = without_position(error.inner());
@@ -85,6 +89,17 @@ impl<'a> Fields<'a> {
                 None => reason,
             }
         })
+    }
+}
+
+/// Reads one field's value.
+struct Reader<'r, 'de>(&'r mut serde_json::Deserializer<StrRead<'de>>);
+
+impl<'r, 'de> IntoDeserializer<'de, serde_json::Error> for Reader<'r, 'de> {
+    type Deserializer = &'r mut serde_json::Deserializer<StrRead<'de>>;
+
+    fn into_deserializer(self) -> Self::Deserializer {
+        self.0
     }
 }
 
@@ -173,12 +188,12 @@ fn time(json: &str) -> Respelled {
 }
 
 fn ids(json: &str) -> Respelled {
-    let Ok(items) = serde_json::from_str::<Vec<&RawValue>>(json) else {
+    let Ok(items) = serde_json::from_str::<Vec<RawJson<'_>>>(json) else {
         return Ok(None);
     };
     let mut all = Vec::new();
     for item in items {
-        all.push(id(item.get())?.unwrap_or_else(|| item.to_string()));
+        all.push(id(item.get())?.unwrap_or_else(|| item.get().to_owned()));
     }
     Ok(Some(format!("[{}]", all.join(","))))
 }
@@ -190,7 +205,7 @@ fn object(json: &str, respell: impl Fn(&str) -> Respelled) -> Respelled {
     };
     let mut all = Vec::new();
     for (name, value) in fields {
-        let value = respell(value.get())?.unwrap_or_else(|| value.to_string());
+        let value = respell(&value)?.unwrap_or_else(|| value.into_owned());
         all.push(format!("{}:{value}", serde_json::Value::from(name)));
     }
     Ok(Some(format!("{{{}}}", all.join(","))))

@@ -5,12 +5,12 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
 
+use ringpost_base::util::raw_json::RawJson;
 use ringpost_common::config::DEFAULT_MESSAGE_BYTES_MAX;
 use ringpost_common::error::MessageState;
 use ringpost_common::id::{RoomName, UserId};
 use ringpost_replication::Offset;
 use serde::{Deserialize, Deserializer, Serialize};
-use serde_json::value::RawValue;
 
 use super::fields::Fields;
 use crate::features::backup::SavedMessage;
@@ -86,7 +86,7 @@ struct RoomLine<'a> {
     r#type: Kind,
     room: Cow<'a, str>,
     #[serde(borrow, skip_serializing_if = "Option::is_none")]
-    data: Option<&'a RawValue>,
+    data: Option<RawJson<'a>>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -111,7 +111,7 @@ struct MemberLine<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     added_after: Option<u16>,
     #[serde(borrow, skip_serializing_if = "Option::is_none")]
-    data: Option<&'a RawValue>,
+    data: Option<RawJson<'a>>,
     #[serde(borrow, skip_serializing_if = "Option::is_none")]
     prefs: Option<PrefsField<'a>>,
 }
@@ -129,7 +129,7 @@ struct PrefsField<'a> {
     #[serde(default)]
     alerts: Alerts,
     #[serde(borrow, skip_serializing_if = "Option::is_none")]
-    data: Option<&'a RawValue>,
+    data: Option<RawJson<'a>>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -141,7 +141,7 @@ struct MessageLine<'a> {
     id: Cow<'a, str>,
     ts: u64,
     #[serde(borrow, deserialize_with = "required")]
-    body: &'a RawValue,
+    body: RawJson<'a>,
     #[serde(skip_serializing_if = "Option::is_none")]
     state: Option<Cow<'a, str>>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -153,11 +153,11 @@ struct MessageLine<'a> {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     tags: BTreeMap<String, String>,
     #[serde(borrow, skip_serializing_if = "Option::is_none")]
-    reactions: Option<&'a RawValue>,
+    reactions: Option<RawJson<'a>>,
 }
 
 /// Makes serde report a missing raw value by its field's name.
-fn required<'de, D: Deserializer<'de>>(field: D) -> Result<&'de RawValue, D::Error> {
+fn required<'de, D: Deserializer<'de>>(field: D) -> Result<RawJson<'de>, D::Error> {
     Deserialize::deserialize(field)
 }
 
@@ -224,11 +224,11 @@ pub(super) fn read(fields: &Fields<'_>, now_ms: u64) -> Result<(RoomName, Item),
     Ok((room, item))
 }
 
-fn within_limits<'a>(name: &str, json: &'a RawValue) -> Result<&'a str, String> {
+fn within_limits<'a>(name: &str, json: RawJson<'a>) -> Result<&'a str, String> {
     check_body_limits(json.get()).map_err(|error| format!("invalid `{name}`: {error}"))
 }
 
-fn parse_data(json: Option<&RawValue>, bytes_max: usize) -> Result<Data, String> {
+fn parse_data(json: Option<RawJson<'_>>, bytes_max: usize) -> Result<Data, String> {
     let data = match json {
         Some(json) => Data::parse(within_limits("data", json)?),
         None => Some(Data::default()),
@@ -363,11 +363,11 @@ fn to_json(value: &impl Serialize) -> String {
     json.replace(['\n', '\r'], " ")
 }
 
-fn raw(json: &str) -> &RawValue {
-    serde_json::from_str(json).unwrap_or(RawValue::NULL)
+fn raw(json: &str) -> RawJson<'_> {
+    serde_json::from_str(json).unwrap_or(RawJson::NULL)
 }
 
-fn raw_data(data: &Data) -> Option<&RawValue> {
+fn raw_data(data: &Data) -> Option<RawJson<'_>> {
     (data.size() > 0).then(|| raw(data.as_str()))
 }
 

@@ -2,10 +2,10 @@
 
 use std::ops::RangeInclusive;
 
+use ringpost_base::util::raw_json::RawJson;
 use ringpost_common::error::{ErrorCode, Rejection};
 use ringpost_protocol::client::{CallError, check_body};
 use serde::{Deserialize, Deserializer};
-use serde_json::value::RawValue;
 
 /// The allowed length of an application's error code.
 const CODE_BYTES: RangeInclusive<usize> = 1..=64;
@@ -13,7 +13,7 @@ const CODE_BYTES: RangeInclusive<usize> = 1..=64;
 #[derive(Deserialize)]
 struct Response<'a> {
     #[serde(default, borrow, deserialize_with = "even_if_null")]
-    result: Option<&'a RawValue>,
+    result: Option<RawJson<'a>>,
     error: Option<Error>,
 }
 
@@ -28,7 +28,7 @@ enum Error {
     },
 }
 
-fn even_if_null<'de, D: Deserializer<'de>>(json: D) -> Result<Option<&'de RawValue>, D::Error> {
+fn even_if_null<'de, D: Deserializer<'de>>(json: D) -> Result<Option<RawJson<'de>>, D::Error> {
     Deserialize::deserialize(json).map(Some)
 }
 

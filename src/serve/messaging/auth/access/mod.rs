@@ -35,8 +35,8 @@ use std::cell::OnceCell;
 use std::fmt;
 use std::time::{Duration, Instant};
 
+use aws_lc_rs::digest::{SHA256, digest};
 use bytes::Bytes;
-use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Deserializer, Serialize, de};
 use serde_json::Value;
 

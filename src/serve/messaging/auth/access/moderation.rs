@@ -1,8 +1,8 @@
 //! Moderation: the `check` rule option, and the backend's response to a moderation callback.
 
+use ringpost_base::util::raw_json::RawJson;
 use ringpost_protocol::client::{BodyError, check_body};
 use serde::{Deserialize, Deserializer};
-use serde_json::value::RawValue;
 
 /// Maximum length of the rejection reason passed to the sender, in characters. Longer reasons are
 /// truncated.
@@ -51,14 +51,14 @@ pub enum ModerationResponseError {
 struct ResponseJson<'a> {
     allow: bool,
     #[serde(borrow, default, deserialize_with = "present")]
-    body: Option<&'a RawValue>,
+    body: Option<RawJson<'a>>,
     #[serde(borrow)]
-    reason: Option<&'a RawValue>,
+    reason: Option<RawJson<'a>>,
 }
 
 /// Deserializes `null` as `Some`. If `"body":null` were treated as absent, a backend that tried to
 /// blank a message would let the original through.
-fn present<'de, D: Deserializer<'de>>(field: D) -> Result<Option<&'de RawValue>, D::Error> {
+fn present<'de, D: Deserializer<'de>>(field: D) -> Result<Option<RawJson<'de>>, D::Error> {
     Deserialize::deserialize(field).map(Some)
 }
 

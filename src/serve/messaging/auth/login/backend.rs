@@ -8,10 +8,10 @@ use std::collections::{BTreeMap, HashMap};
 use bytes::Bytes;
 use hyper::HeaderMap;
 use ringpost_base::util::json::{Verbatim, parse_object};
+use ringpost_base::util::raw_json::OwnedJson;
 use ringpost_protocol::client::json::objects;
 use ringpost_protocol::client::{BodyError, check_body};
 use serde::{Deserialize, Serialize};
-use serde_json::value::RawValue;
 
 use super::Claims;
 
@@ -123,8 +123,8 @@ impl LoginResponse {
         #[derive(Deserialize)]
         struct ResponseJson {
             allow: bool,
-            claims: Option<Box<RawValue>>,
-            data: Option<Box<RawValue>>,
+            claims: Option<OwnedJson>,
+            data: Option<OwnedJson>,
         }
         let ResponseJson {
             allow,
@@ -135,7 +135,7 @@ impl LoginResponse {
         Ok(Self {
             allow,
             claims: claims.transpose()?.unwrap_or_default(),
-            data: data.map(Into::into),
+            data: data.map(|data| data.get().into()),
         })
     }
 }

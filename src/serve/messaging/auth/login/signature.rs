@@ -1,17 +1,13 @@
-//! Token signature verification. This uses *ring*, which is already a dependency for TLS, and the
-//! `p521` crate for the one curve that *ring* lacks.
+//! Token signature verification.
 //!
 //! `jsonwebtoken` can verify only through a process-wide crypto provider, and that choice belongs
-//! to the application that embeds the node. Its built-in providers would also add a second
-//! cryptography library: `aws-lc` takes minutes to build, and the `rsa` crate has had an open
-//! advisory for years (RUSTSEC-2023-0071).
+//! to the application that embeds the node.
 
-use jsonwebtoken::{AlgorithmFamily, DecodingKey, DecodingKeyKind};
-use p521::ecdsa::signature::Verifier as _;
-use ring::hmac;
-use ring::signature::{
+use aws_lc_rs::hmac;
+use aws_lc_rs::signature::{
     self, RsaParameters, RsaPublicKeyComponents, UnparsedPublicKey, VerificationAlgorithm,
 };
+use jsonwebtoken::{AlgorithmFamily, DecodingKey, DecodingKeyKind};
 use serde::Deserialize;
 
 /// The supported signature algorithms, named as in the `alg` header (RFC 7518, section 3.1, and RFC
@@ -80,17 +76,9 @@ pub(super) fn is_valid(
         (Scheme::Curve(curve), SecretOrDer(point)) => {
             UnparsedPublicKey::new(curve, point).verify(message, signature)
         }
-        (Scheme::P521, SecretOrDer(point)) => {
-            return verify_p521(point, message, signature).is_ok();
-        }
         _ => return false,
     };
     verified.is_ok()
-}
-
-fn verify_p521(point: &[u8], message: &[u8], signature: &[u8]) -> Result<(), p521::ecdsa::Error> {
-    let signature = p521::ecdsa::Signature::from_slice(signature)?;
-    p521::ecdsa::VerifyingKey::from_sec1_bytes(point)?.verify(message, &signature)
 }
 
 /// An algorithm as represented by the library that implements it.
@@ -98,7 +86,6 @@ enum Scheme {
     Hmac(hmac::Algorithm),
     Rsa(&'static RsaParameters),
     Curve(&'static dyn VerificationAlgorithm),
-    P521,
 }
 
 impl Scheme {
@@ -116,7 +103,7 @@ impl Scheme {
             Algorithm::ES256 => Self::Curve(&signature::ECDSA_P256_SHA256_FIXED),
             Algorithm::ES384 => Self::Curve(&signature::ECDSA_P384_SHA384_FIXED),
             Algorithm::EdDSA => Self::Curve(&signature::ED25519),
-            Algorithm::ES512 => Self::P521,
+            Algorithm::ES512 => Self::Curve(&signature::ECDSA_P521_SHA512_FIXED),
         }
     }
 }

@@ -12,14 +12,14 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 
+use aws_lc_rs::hmac;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use ring::hmac;
 use ringpost_base::id::NodeId;
 use ringpost_base::util::json::parse_object;
+use ringpost_base::util::raw_json::OwnedJson;
 use ringpost_common::id::UserId;
 use serde::{Deserialize, Serialize};
-use serde_json::value::RawValue;
 
 use super::{Principal, SessionClaims};
 
@@ -55,7 +55,7 @@ struct Ticket {
     nonce: u128,
     /// Kept as raw JSON, so that the ticket's extra nesting level cannot push deeply nested claims
     /// over the parser's depth limit.
-    claims: Option<Box<RawValue>>,
+    claims: Option<OwnedJson>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     is_of_backend: bool,
 }
@@ -88,7 +88,7 @@ impl TicketKey {
             return None;
         }
         let claims = principal.claims.as_ref();
-        let claims = claims.map(|claims| RawValue::from_string(claims.json.to_string()));
+        let claims = claims.map(|claims| serde_json::from_str(&claims.json));
         let ticket = Ticket {
             node: owner.to_string(),
             user: principal.user.to_string(),

@@ -20,12 +20,12 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ringpost_base::config::millis;
 use ringpost_base::util::json::parse_object;
+use ringpost_base::util::raw_json::OwnedJson;
 use ringpost_common::config::UserAuthConfig;
 use ringpost_common::id::{ANONYMOUS_PREFIX, BACKEND_USER, UserId};
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
-use serde_json::value::RawValue;
 
 use super::key::{Key, KeyError, KeySet, MissingKey};
 use super::options::{OptionError, SubscriptionOptions, present};
@@ -39,7 +39,7 @@ const TOKEN_BYTES_MAX: usize = 16 * 1024;
 /// A token's header (RFC 7515, section 4.1).
 #[derive(Deserialize)]
 struct Header {
-    alg: Box<RawValue>,
+    alg: OwnedJson,
     kid: Option<String>,
     crit: Option<IgnoredAny>,
 }

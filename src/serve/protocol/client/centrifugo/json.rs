@@ -2,8 +2,8 @@
 //! holds an embedded JSON value.
 
 use bytes::Bytes;
+use ringpost_base::util::raw_json::OwnedJson;
 use serde::{Deserialize, Deserializer, Serializer};
-use serde_json::value::RawValue;
 
 /// Returns `true` for default values, which are omitted from the output.
 pub fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -18,6 +18,6 @@ pub fn serialize<S: Serializer>(bytes: &Bytes, serializer: S) -> Result<S::Ok, S
 
 /// Deserializes any JSON value as its raw text.
 pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Bytes, D::Error> {
-    let value = Box::<RawValue>::deserialize(deserializer)?;
-    Ok(Bytes::from(String::from(Box::<str>::from(value))))
+    let value = OwnedJson::deserialize(deserializer)?;
+    Ok(Bytes::from(String::from(value)))
 }

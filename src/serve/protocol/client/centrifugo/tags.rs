@@ -1,6 +1,7 @@
 //! Publication tags, which combine the tags set by a backend with those that the node adds to
 //! describe a change.
 
+use core::fmt::NumBuffer;
 use std::collections::BTreeMap;
 
 use ringpost_chat::ChangeKind;
@@ -37,7 +38,7 @@ pub fn publication_tags(message: &Message<'_>) -> BTreeMap<String, String> {
         add_reserved("type", kind);
         add_reserved("from", from);
         add_reserved("target", change.target);
-        add_reserved("offset", itoa::Buffer::new().format(change.offset));
+        add_reserved("offset", change.offset.format_into(&mut NumBuffer::new()));
         if change.kind.is_reaction() {
             add_reserved("author", change.author);
             add_reserved(
@@ -45,7 +46,7 @@ pub fn publication_tags(message: &Message<'_>) -> BTreeMap<String, String> {
                 &serde_json::from_str::<String>(message.body).unwrap_or_default(),
             );
             add_reserved("on", &(change.kind == ChangeKind::React).to_string());
-            add_reserved("count", itoa::Buffer::new().format(change.count));
+            add_reserved("count", change.count.format_into(&mut NumBuffer::new()));
         }
     }
     if let Some(state) = meta.state.filter(|_| has_full_body) {

@@ -2,6 +2,7 @@
 //!
 //! Doc comments on types that derive `ToSchema` are published in `docs/api/openapi.json`.
 
+use core::fmt::NumBuffer;
 use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
@@ -269,7 +270,7 @@ impl MessageObject<'_> {
     /// Appends the message's JSON to `out`. Messages are nearly all that a node encodes, and this
     /// takes less than half of the instructions that serde does.
     pub(super) fn write_to(&self, out: &mut Vec<u8>) {
-        let mut number = itoa::Buffer::new();
+        let mut number = NumBuffer::new();
         raw(out, r#"{"type":"message","stream":""#);
         match self.stream.0 {
             Some(StreamKey::Inbox(_)) => raw(out, "inbox"),
@@ -280,7 +281,7 @@ impl MessageObject<'_> {
             raw(out, r#"","epoch":"#);
             write(out, epoch);
             raw(out, r#","offset":"#);
-            raw(out, number.format(*offset));
+            raw(out, offset.format_into(&mut number));
         } else {
             out.push(b'"');
         }
@@ -303,7 +304,7 @@ impl MessageObject<'_> {
         optional(out, r#","silent":"#, self.silent.then_some(true));
         optional(out, r#","reactions":"#, self.reactions.as_ref());
         raw(out, r#","ts":"#);
-        raw(out, number.format(self.ts));
+        raw(out, self.ts.format_into(&mut number));
         out.push(b'}');
     }
 }

@@ -4,10 +4,10 @@ use std::borrow::Cow;
 use std::collections::HashSet;
 
 use ringpost_base::util::hidden::Hidden;
+use ringpost_base::util::raw_json::RawJson;
 use ringpost_chat::{Addition, MessageName, Resume};
 use ringpost_common::error::{ErrorCode, Rejection};
 use ringpost_common::id::{SessionId, StreamKey, UserId};
-use serde_json::value::RawValue;
 
 use super::conversations::prefs_patch;
 use super::fields::{Fields, Text, as_string};
@@ -191,7 +191,7 @@ pub(crate) fn parse_backend_message(text: &str) -> BackendMessage<'_> {
 
 fn parse_object(text: &str) -> Result<Fields<'_>, InvalidRequest> {
     Fields::parse(text).ok_or_else(|| {
-        InvalidRequest::malformed(match serde_json::from_str::<&RawValue>(text) {
+        InvalidRequest::malformed(match serde_json::from_str::<RawJson<'_>>(text) {
             Ok(_) => "the message is not a JSON object",
             Err(_) => "the message is not JSON",
         })
@@ -412,13 +412,13 @@ fn join<'a>(fields: &Fields<'a>, rooms_max: usize) -> Result<Join<'a>, Rejection
         let reason = "`rooms` excludes `room` and `since`: each entry has its own `since`";
         return Err(bad(reason));
     }
-    let list =
-        serde_json::from_str::<Vec<&RawValue>>(list).map_err(|_| bad("`rooms` must be a list"))?;
+    let list = serde_json::from_str::<Vec<RawJson<'_>>>(list)
+        .map_err(|_| bad("`rooms` must be a list"))?;
     if list.len() > rooms_max {
         return Err(too_many("rooms", rooms_max));
     }
     let invalid = || bad("each of `rooms` must be {\"room\":…}, optionally with `since`");
-    let join = |raw: &RawValue| room_to_join(&Fields::parse(raw.get()).ok_or_else(invalid)?);
+    let join = |raw: RawJson<'_>| room_to_join(&Fields::parse(raw.get()).ok_or_else(invalid)?);
     let rooms = list.into_iter().map(join).collect::<Result<Vec<_>, _>>()?;
     let names: HashSet<_> = rooms.iter().map(|join| &join.room).collect();
     if rooms.is_empty() || names.len() < rooms.len() {

@@ -1,10 +1,10 @@
 use std::time::Duration;
 
+use aws_lc_rs::hmac;
+use aws_lc_rs::rand::SystemRandom;
+use aws_lc_rs::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, Ed25519KeyPair};
 use proptest::prelude::*;
 use rcgen::KeyPair;
-use ring::hmac;
-use ring::rand::SystemRandom;
-use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, Ed25519KeyPair};
 use serde_json::json;
 
 use super::*;
@@ -81,7 +81,7 @@ impl Issuer {
         let signature = match self.algorithm {
             Algorithm::ES256 => {
                 let scheme = &ECDSA_P256_SHA256_FIXED_SIGNING;
-                let keys = EcdsaKeyPair::from_pkcs8(scheme, &private, &random).unwrap();
+                let keys = EcdsaKeyPair::from_pkcs8(scheme, &private).unwrap();
                 URL_SAFE_NO_PAD.encode(keys.sign(&random, message).unwrap())
             }
             Algorithm::EdDSA => {
