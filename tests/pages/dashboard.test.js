@@ -227,6 +227,15 @@ describe("the dashboard", { skip: withoutBrowser }, () => {
       await page.shows("#summary a", [room]);
     });
 
+    it("ignores spaces around a name in the search box", async (test) => {
+      await connectAs(test, "alice").join("lobby");
+      await visit();
+      await page.press("/");
+      await page.type(" alice ");
+      await page.press("Enter");
+      await page.shows("#summary", /State online/);
+    });
+
     it("shows a join, a drain and a crash", async () => {
       await visit();
       await cluster.join();

@@ -135,7 +135,8 @@ byId("key-form").addEventListener("submit", (/** @type {Event} */ event) => {
 byId("forget").addEventListener("click", () => promptForKey(""));
 byId("find").addEventListener("submit", (/** @type {SubmitEvent} */ event) => {
   event.preventDefault();
-  location.hash = viewHash(event.submitter?.getAttribute("value") ?? "user", byId("name").value);
+  // Pasted names often have stray spaces. A name that really has them is reachable through its links.
+  location.hash = viewHash(event.submitter?.getAttribute("value") ?? "user", byId("name").value.trim());
 });
 byId("prefix").addEventListener("input", () => {
   history.replaceState(null, "", viewHash("rooms", byId("prefix").value));
