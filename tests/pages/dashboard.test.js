@@ -236,6 +236,14 @@ describe("the dashboard", { skip: withoutBrowser }, () => {
       await page.shows("#summary", /State online/);
     });
 
+    it("says that a room does not exist until it is used", async (test) => {
+      await visit("#room=unused");
+      await page.shows("#summary h2", ["No such room"]);
+      assert.deepEqual(await page.texts("#details h2"), ["Recent rejections"]);
+      await connectAs(test, "alice").join("unused");
+      await page.shows("#summary", /^Users present 1 Members 0/);
+    });
+
     it("shows a join, a drain and a crash", async () => {
       await visit();
       await cluster.join();
@@ -248,6 +256,38 @@ describe("the dashboard", { skip: withoutBrowser }, () => {
       assert.doesNotMatch(String(await page.texts("#attention")), /n4 is down/);
       await page.shows("#totals .card", "Nodes up 2 of 3");
       await page.screenshot(artefact("dashboard-crash"));
+    });
+  });
+
+  describe("with an archived room", () => {
+    /** @type {Cluster} */
+    let cluster;
+    let directory = "";
+    before(async () => {
+      directory = await mkdtemp(join(tmpdir(), "ringpost-archive-"));
+      cluster = await Cluster.start(1, ["--archive", "--data-dir", join(directory, "data"), "--passivate-after=1s"]);
+      const [node] = cluster.nodes;
+      await node.admin("/v1/rooms/old/members/alice", { method: "PUT" });
+      await until("the room is archived", async () => (await node.admin("/v1/rooms/old?details=true")).passive);
+    });
+    after(async () => {
+      await cluster?.stop();
+      await rm(directory, { recursive: true });
+    });
+
+    it("lists it after the rooms in memory", async (test) => {
+      const [node] = cluster.nodes;
+      const client = connect({ url: node.url, user: "bob", WebSocket });
+      test.after(() => client.close());
+      await client.join("recent");
+      await page.visit(`http://${node.adminAddress}/#rooms`);
+      await page.shows("#summary tbody tr", ["recent n1 0 1 0 0 –", "old n1 0 0 archived archived –"]);
+    });
+
+    it("counts its members from the start", async () => {
+      await page.visit(`http://${cluster.nodes[0].adminAddress}/#room=old`);
+      // The status turns live with the first response. Waiting would let a refresh correct the count.
+      assert.match(String(await page.texts("#summary")), /Members 1 /);
     });
   });
 

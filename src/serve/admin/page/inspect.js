@@ -3,7 +3,7 @@
 import { ApiError, errorMessage, requestJson } from "./api.js";
 import { count, make } from "./dom.js";
 import { eventTable } from "./tail.js";
-import { bytes, link, links, nodeName, NONE, panel, table, timestamp, totals, truncationNote } from "./widgets.js";
+import { bytes, card, link, links, nodeName, NONE, panel, table, timestamp, totals, truncationNote } from "./widgets.js";
 
 /**
  * @template T
@@ -58,18 +58,30 @@ const MEMBER_COLUMNS = [
 ];
 
 /**
- * @type {Column<{
- *   room: string, owner: string, users: number, members: number, stored: number,
- *   per_minute: number, last_at?: number,
- * }>[]}
+ * Formats a room's member or message count. Nodes report 0 for a room that only the archive has.
+ * @param {{ passive?: boolean }} room
+ * @param {number} [number] absent if the room's owner did not respond
  */
+function roomCount({ passive }, number) {
+  if (passive) return "archived";
+  return number === undefined ? NONE : count(number);
+}
+
+/**
+ * @typedef {{
+ *   room: string, owner: string, users: number, members: number, stored: number,
+ *   per_minute: number, last_at?: number, passive?: boolean,
+ * }} RoomSummary
+ */
+
+/** @type {Column<RoomSummary>[]} */
 const ROOM_COLUMNS = [
   ["Room", (it) => link("room", it.room), "prose"],
   ["Owner", (it) => nodeName(it.owner)],
   ["Messages/min", (it) => count(it.per_minute), "number"],
   ["Users present", (it) => count(it.users), "number"],
-  ["Members", (it) => count(it.members), "number"],
-  ["Stored messages", (it) => count(it.stored), "number"],
+  ["Members", (it) => roomCount(it, it.members), "number"],
+  ["Stored messages", (it) => roomCount(it, it.stored), "number"],
   ["Last message", (it) => timestamp(it.last_at), "number"],
 ];
 
@@ -118,24 +130,28 @@ export async function userView(user, signal) {
  * @returns {Promise<View>}
  */
 export async function roomView(name, signal) {
-  const [room, members] = await Promise.all([
-    requestJson(`/v1/rooms/${pathSegment(name)}?details=true&limit=${ROWS_MAX}`, signal),
-    requestJson(`/v1/rooms/${pathSegment(name)}/members?limit=${ROWS_MAX}`, signal).then(
-      (page) => panel("Members", truncationNote(page.members, page.count), table(page.members, MEMBER_COLUMNS)),
-      (error) => panel("Members", "", make("p", "bad", errorMessage(error))),
-    ),
-  ]);
-  const optionalCount = (/** @type {number | undefined} */ number) => (number === undefined ? NONE : count(number));
+  // Listing the members loads an archived room, so it must finish before the room's counts are read.
+  const members = await requestJson(`/v1/rooms/${pathSegment(name)}/members?limit=${ROWS_MAX}`, signal).then(
+    (page) => panel("Members", truncationNote(page.members, page.count), table(page.members, MEMBER_COLUMNS)),
+    (error) => panel("Members", "", make("p", "bad", errorMessage(error))),
+  );
+  const room = await requestJson(`/v1/rooms/${pathSegment(name)}?details=true&limit=${ROWS_MAX}`, signal);
+  const rejections = panel("Recent rejections", "", eventTable(room.recent));
+  // Rooms are created by being used, so the API reports an unknown name as an empty room.
+  if (!room.passive && [room.count, room.members, room.stored].every((number) => number === 0)) {
+    const explanation = make("p", "", "No room with this name has members, stored messages or users present. Names are case-sensitive.");
+    return { summary: card("No such room", "", explanation), details: [rejections], missing: room.missing };
+  }
   const summary = totals([
     ["Users present", count(room.count)],
-    ["Members", optionalCount(room.members)],
-    ["Messages/min", optionalCount(room.per_minute)],
-    ["Stored messages", optionalCount(room.stored)],
+    ["Members", roomCount(room, room.members)],
+    ["Messages/min", room.per_minute === undefined ? NONE : count(room.per_minute)],
+    ["Stored messages", roomCount(room, room.stored)],
     ["Last message", timestamp(room.last_at)],
     ["Owner", nodeName(room.owner)],
   ]);
   const present = panel("Users present", truncationNote(room.users, room.count), room.count ? links("user", room.users) : make("p", "soft", "None."));
-  return { summary, details: [present, panel("Recent rejections", "", eventTable(room.recent)), members], missing: room.missing };
+  return { summary, details: [present, rejections, members], missing: room.missing };
 }
 
 /**
@@ -144,6 +160,17 @@ export async function roomView(name, signal) {
  * @returns {Promise<View>}
  */
 export async function roomsView(prefix, signal) {
-  const { rooms, total, missing } = await requestJson(`/v1/rooms?prefix=${encodeURIComponent(prefix)}&limit=${ROWS_MAX}`, signal);
-  return { summary: panel("Busiest rooms", truncationNote(rooms, total), table(rooms, ROOM_COLUMNS)), details: [], missing };
+  const path = `/v1/rooms?prefix=${encodeURIComponent(prefix)}&limit=${ROWS_MAX}`;
+  // Only the listing by name includes archived rooms.
+  const [busiest, byName] = await Promise.all([requestJson(path, signal), requestJson(`${path}&order=name`, signal)]);
+  /** @type {RoomSummary[]} */
+  const both = [...busiest.rooms, ...byName.rooms];
+  const rooms = both.filter(({ room }, index) => both.findIndex((it) => it.room === room) === index);
+  const notes = [
+    "busiest first",
+    byName.next && "there are more: filter by prefix to find them",
+    byName.partial && "some may be missing: a partition or the archive is unavailable",
+  ];
+  const summary = panel("Rooms", notes.filter(Boolean).join("; "), table(rooms, ROOM_COLUMNS));
+  return { summary, details: [], missing: [...new Set([...busiest.missing, ...byName.missing])] };
 }
