@@ -291,6 +291,20 @@ describe("the dashboard", { skip: withoutBrowser }, () => {
     });
   });
 
+  it("stops saying that all nodes are responding when its own node hangs or dies", async (test) => {
+    const cluster = await Cluster.start(1);
+    test.after(() => cluster.stop());
+    const [node] = cluster.nodes;
+    await page.visit(`http://${node.adminAddress}/`);
+    for (const signal of ["SIGSTOP", "SIGKILL"]) {
+      await page.shows("#attention li", ["No alerts. All nodes are responding."]);
+      node.process.kill(signal);
+      await page.shows("#attention li", /^warning No update from n1 since \d/);
+      assert.doesNotMatch(String(await page.texts("#attention")), /All nodes/);
+      node.process.kill("SIGCONT");
+    }
+  });
+
   it("prompts for a key, stores it per tab, and cannot send with a read-only key", async (test) => {
     const [full, readOnly] = ["f", "r"].map((letter) => letter.repeat(32));
     const directory = await mkdtemp(join(tmpdir(), "ringpost-keys-"));

@@ -4,7 +4,7 @@
 import { ApiError, apiKey, errorMessage, poll, requestJson } from "./api.js";
 import { byId } from "./dom.js";
 import { roomsView, roomView, userView } from "./inspect.js";
-import { drawOverview } from "./overview.js";
+import { drawOverview, markOverviewStale } from "./overview.js";
 import { bindSendForm } from "./send.js";
 import { Stats } from "./stats.js";
 import { startTail } from "./tail.js";
@@ -101,6 +101,7 @@ function setStatus(tone, text) {
   byId("key-form").hidden = true;
   byId("forget").hidden = !apiKey.get();
   for (const part of byId("main").querySelectorAll("[data-views]")) part.classList.toggle("stale", tone !== "good");
+  if (tone !== "good") markOverviewStale();
 }
 
 /** @param {unknown} error */

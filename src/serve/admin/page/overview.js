@@ -37,17 +37,31 @@ byId("charts").append(...Object.values(charts).map(({ element }) => element));
  * @type {Set<string>}
  */
 const seenCodes = new Set();
+/**
+ * The alerts from the latest refresh, along with the node that served it and the time.
+ * @type {{ alerts: import("./stats.js").Alert[], node: string, at: number } | undefined}
+ */
+let lastRefresh;
 
 /**
  * @param {import("./attention.js").Cluster & PartitionMap} cluster
  * @param {Stats} stats
  */
 export function drawOverview(cluster, stats) {
+  lastRefresh = { alerts: collectAlerts(cluster, stats), node: cluster.node, at: Date.now() };
   drawTotals(cluster.members, stats);
-  drawAlerts(collectAlerts(cluster, stats));
+  drawAlerts(lastRefresh.alerts);
   drawCharts(cluster.members, stats);
   drawNodes(cluster.members, stats);
   drawMap(cluster);
+}
+
+/** Adds an alert for the node that serves the dashboard, which cannot report its own failure. */
+export function markOverviewStale() {
+  if (!lastRefresh) return;
+  const { alerts, node, at } = lastRefresh;
+  const summary = `No update from ${node} since ${timestamp(at)}`;
+  drawAlerts([{ severity: "warning", summary, description: "This page shows the cluster as it was then." }, ...alerts]);
 }
 
 /** @param {PartitionMap} map */
