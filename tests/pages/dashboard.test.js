@@ -125,6 +125,7 @@ describe("cluster stats", () => {
     const [down, ...others] = collect("down");
     assert.match(`${down.summary}: ${down.description}`, /^b is down: .* UnderReplicated on a\.$/);
     assert.deepEqual(others.map(({ name }) => name), ["RingpostDiskFailed"]);
+    for (const symptom of symptoms) symptom.firing = true;
     assert.equal(collect("alive").length, 4);
   });
 
@@ -334,6 +335,21 @@ describe("the dashboard", { skip: withoutBrowser }, () => {
     await page.send("1");
     await page.shows("#receipt", /^accepted/);
     assert.equal(await page.run("localStorage.length"), 0);
+  });
+
+  it("omits the alerts that a restart leaves behind, unless they fire", async (test) => {
+    const fake = await FakeNode.start(3);
+    test.after(() => fake.stop());
+    const pending = (name) => ({ name: `Ringpost${name}`, severity: "critical", summary: name, firing: false });
+    const onStartup = ["NoQuorum", "PartitionsUnavailable", "LinkDown", "UnderReplicated", "NotReady"].map(pending);
+    const suspect = pending("MembersSuspect");
+    fake.alerts = { "node-1": [suspect], "node-2": onStartup };
+    await page.visit(fake.url);
+    await page.shows("#attention code", ["RingpostNotReady"]);
+    fake.alerts = { "node-1": [suspect] };
+    await page.shows("#attention li", ["No alerts. All nodes are responding."]);
+    suspect.firing = true;
+    await page.shows("#attention code", ["RingpostMembersSuspect"]);
   });
 
   describe("with a fake cluster", () => {

@@ -82,11 +82,14 @@ export function collectAlerts(cluster, stats) {
 /**
  * If a node is down, folds the alerts that this causes into its own. The critical ones remain
  * visible in its description.
+ *
+ * Otherwise, omits those alerts while they are pending, because an ordinary restart causes them
+ * too: a node first evaluates its rules before it has joined, and some rules look back for minutes.
  * @param {Alert[]} alerts
  */
 function withoutSymptoms(alerts) {
   const cause = alerts.find(({ name }) => name === RULES.RingpostNodeDown.name);
-  if (!cause) return alerts;
+  if (!cause) return alerts.filter(({ name = "", firing }) => firing !== false || !SYMPTOMS.includes(name));
   const hasNoQuorum = alerts.some(({ name }) => name === "RingpostNoQuorum");
   const symptoms = alerts.filter(({ name = "" }) => SYMPTOMS.includes(name) || (hasNoQuorum && name === "RingpostNotReady"));
   const effects = symptoms.filter(({ severity }) => severity === "critical").map(({ summary }) => `${summary}.`);
