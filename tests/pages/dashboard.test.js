@@ -125,6 +125,7 @@ describe("cluster stats", () => {
     const [down, ...others] = collect("down");
     assert.match(`${down.summary}: ${down.description}`, /^b is down: .* UnderReplicated on a\.$/);
     assert.deepEqual(others.map(({ name }) => name), ["RingpostDiskFailed"]);
+    for (const symptom of symptoms) symptom.firing = true;
     assert.equal(collect("alive").length, 4);
   });
 
@@ -227,6 +228,23 @@ describe("the dashboard", { skip: withoutBrowser }, () => {
       await page.shows("#summary a", [room]);
     });
 
+    it("ignores spaces around a name in the search box", async (test) => {
+      await connectAs(test, "alice").join("lobby");
+      await visit();
+      await page.press("/");
+      await page.type(" alice ");
+      await page.press("Enter");
+      await page.shows("#summary", /State online/);
+    });
+
+    it("says that a room does not exist until it is used", async (test) => {
+      await visit("#room=unused");
+      await page.shows("#summary h2", ["No such room"]);
+      assert.deepEqual(await page.texts("#details h2"), ["Recent rejections"]);
+      await connectAs(test, "alice").join("unused");
+      await page.shows("#summary", /^Users present 1 Members 0/);
+    });
+
     it("shows a join, a drain and a crash", async () => {
       await visit();
       await cluster.join();
@@ -240,6 +258,52 @@ describe("the dashboard", { skip: withoutBrowser }, () => {
       await page.shows("#totals .card", "Nodes up 2 of 3");
       await page.screenshot(artefact("dashboard-crash"));
     });
+  });
+
+  describe("with an archived room", () => {
+    /** @type {Cluster} */
+    let cluster;
+    let directory = "";
+    before(async () => {
+      directory = await mkdtemp(join(tmpdir(), "ringpost-archive-"));
+      cluster = await Cluster.start(1, ["--archive", "--data-dir", join(directory, "data"), "--passivate-after=1s"]);
+      const [node] = cluster.nodes;
+      await node.admin("/v1/rooms/old/members/alice", { method: "PUT" });
+      await until("the room is archived", async () => (await node.admin("/v1/rooms/old?details=true")).passive);
+    });
+    after(async () => {
+      await cluster?.stop();
+      await rm(directory, { recursive: true });
+    });
+
+    it("lists it after the rooms in memory", async (test) => {
+      const [node] = cluster.nodes;
+      const client = connect({ url: node.url, user: "bob", WebSocket });
+      test.after(() => client.close());
+      await client.join("recent");
+      await page.visit(`http://${node.adminAddress}/#rooms`);
+      await page.shows("#summary tbody tr", ["recent n1 0 1 0 0 –", "old n1 0 0 archived archived –"]);
+    });
+
+    it("counts its members from the start", async () => {
+      await page.visit(`http://${cluster.nodes[0].adminAddress}/#room=old`);
+      // The status turns live with the first response. Waiting would let a refresh correct the count.
+      assert.match(String(await page.texts("#summary")), /Members 1 /);
+    });
+  });
+
+  it("stops saying that all nodes are responding when its own node hangs or dies", async (test) => {
+    const cluster = await Cluster.start(1);
+    test.after(() => cluster.stop());
+    const [node] = cluster.nodes;
+    await page.visit(`http://${node.adminAddress}/`);
+    for (const signal of ["SIGSTOP", "SIGKILL"]) {
+      await page.shows("#attention li", ["No alerts. All nodes are responding."]);
+      node.process.kill(signal);
+      await page.shows("#attention li", /^warning No update from n1 since \d/);
+      assert.doesNotMatch(String(await page.texts("#attention")), /All nodes/);
+      node.process.kill("SIGCONT");
+    }
   });
 
   it("prompts for a key, stores it per tab, and cannot send with a read-only key", async (test) => {
@@ -271,6 +335,21 @@ describe("the dashboard", { skip: withoutBrowser }, () => {
     await page.send("1");
     await page.shows("#receipt", /^accepted/);
     assert.equal(await page.run("localStorage.length"), 0);
+  });
+
+  it("omits the alerts that a restart leaves behind, unless they fire", async (test) => {
+    const fake = await FakeNode.start(3);
+    test.after(() => fake.stop());
+    const pending = (name) => ({ name: `Ringpost${name}`, severity: "critical", summary: name, firing: false });
+    const onStartup = ["NoQuorum", "PartitionsUnavailable", "LinkDown", "UnderReplicated", "NotReady"].map(pending);
+    const suspect = pending("MembersSuspect");
+    fake.alerts = { "node-1": [suspect], "node-2": onStartup };
+    await page.visit(fake.url);
+    await page.shows("#attention code", ["RingpostNotReady"]);
+    fake.alerts = { "node-1": [suspect] };
+    await page.shows("#attention li", ["No alerts. All nodes are responding."]);
+    suspect.firing = true;
+    await page.shows("#attention code", ["RingpostMembersSuspect"]);
   });
 
   describe("with a fake cluster", () => {
