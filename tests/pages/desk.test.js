@@ -1,10 +1,10 @@
-// End-to-end tests for examples/support-desk, from startup to Ctrl-C. The tests follow one ticket,
-// so they must run in order.
+// End-to-end tests for examples/support-desk, from startup to Ctrl-C. The first suite follows one
+// ticket, so its tests must run in order.
 
 import assert from "node:assert/strict";
 import { createHmac } from "node:crypto";
 import { existsSync } from "node:fs";
-import { after, afterEach, before, describe, it } from "node:test";
+import { after, afterEach, before, beforeEach, describe, it } from "node:test";
 
 import { connect } from "../../clients/js/src/index.js";
 import { WebSocket } from "../../clients/js/test/support/platform.js";
@@ -223,5 +223,164 @@ describe("the support desk", { skip: withoutDesk }, () => {
     assert.equal(await desk.stop(), 0);
     for (const { pid } of desk.nodes) assert.throws(() => process.kill(pid, 0), { code: "ESRCH" });
     assert.ok(!existsSync(desk.directory));
+  });
+});
+
+describe("the support desk in everyday use", { skip: withoutDesk }, () => {
+  /** Lets a test cut the page's WebSockets, even across a reload, while the backend stays reachable. */
+  const NETWORK = `window.sockets = [];
+    window.WebSocket = class extends WebSocket {
+      constructor(...parameters) {
+        super(...parameters);
+        sockets.push(this);
+        if (sessionStorage.isOffline) this.close(4000);
+      }
+    }`;
+  const page = new Visitor();
+  /** @type {Desk} */
+  let desk;
+
+  before(async () => {
+    desk = new Desk();
+    await desk.ready();
+    await page.start(desk.account("carol").url);
+    await page.emulate({ width: 1100, height: 760 });
+    await page.call("Page.addScriptToEvaluateOnNewDocument", { source: NETWORK });
+    await page.sees("#login");
+  });
+  after(() => Promise.all([page.stop(), desk?.stop()]));
+  beforeEach(async () => {
+    desk.errors = "";
+    await page.call("Page.bringToFront");
+    await page.call("Network.clearBrowserCookies");
+    await page.run("sessionStorage.clear()");
+    await page.reload();
+    await logIn("carol");
+  });
+  afterEach(() => assert.deepEqual([...page.errors, desk.errors], [""]));
+
+  const draft = () => page.run(`document.querySelector("#text").value`);
+  const stored = async (room) => (await desk.admin(`/v1/rooms/${room}/messages`)).messages.map(({ body }) => body);
+
+  async function logIn(user) {
+    await page.logIn(user, desk.account(user).password);
+    await page.sees("#connection", "Connected");
+  }
+
+  /** Opens a ticket and returns its room. */
+  async function openTicket(title) {
+    await page.openTicket(title);
+    await page.sees("#title", title);
+    await page.sees(".text", "Ticket opened");
+    return page.run(`document.querySelector("[aria-current=true]").parentNode.dataset.room`);
+  }
+
+  async function select(room, title) {
+    await page.click(`[data-room="${room}"] button`);
+    await page.sees("#title", title);
+  }
+
+  async function goOffline() {
+    await page.run("sessionStorage.isOffline = true, sockets.forEach((socket) => socket.close(4000))");
+    await page.sees("#connection", "Connecting");
+  }
+
+  it("returns other tabs to the login form on logout", async (test) => {
+    const tab = await page.openTab();
+    test.after(tab.close);
+    await tab.sees("#me", "carol");
+    await page.call("Page.bringToFront");
+    await page.click("#logout");
+    await tab.sees("#login");
+    await logIn("alice");
+    await tab.sees("#login");
+  });
+
+  it("never acts for a user other than the one that the tab shows", async () => {
+    // Replace the cookie without telling the page, as if it had been frozen in the meantime.
+    const fields = JSON.stringify({ user: "alice", password: desk.account("alice").password });
+    await page.run(`fetch("/api/login", { method: "POST", body: new URLSearchParams(${fields}) })`);
+    await page.openTicket("For Carol only");
+    await page.sees("#me", "alice");
+    await openTicket("For Alice");
+    assert.doesNotMatch(await page.run("document.body.textContent"), /For Carol only/);
+  });
+
+  it("shows, pushes and answers bodies that are not text", async () => {
+    const room = await openTicket("Test messages");
+    const toInbox = await desk.admin("/v1/send", { from: "admin", to: { user: "bob" }, id: "inbox", body: { text: "To the inbox" } });
+    assert.equal(toInbox.status, "accepted");
+    await page.click("#escalate");
+    await page.sees("#members", "With bob");
+    for (const [body, text] of [[{ text: "This is a test." }, "This is a test."], [{ order: 7 }, '{"order":7}'], [42, "42"]]) {
+      await desk.admin("/v1/send", { from: "admin", to: { room }, id: crypto.randomUUID(), body });
+      for (const place of [".text", ".last"]) await page.sees(place, text);
+      await until("the push", () => desk.pushesTo("bob").at(-1)?.endsWith(`'admin: ${text}'`));
+    }
+    await desk.admin("/v1/send", { from: "admin", to: { room }, id: "question", body: { text: "@assistant a refund?" } });
+    await page.sees("[data-from=assistant] .text", "You can return");
+  });
+
+  it("creates one ticket on a double click", async (test) => {
+    await page.call("Network.enable");
+    const delay = (latency) => page.call("Network.emulateNetworkConditions", { offline: false, latency, downloadThroughput: -1, uploadThroughput: -1 });
+    await delay(500);
+    test.after(() => delay(0));
+    await page.fill("#subject", "Twice");
+    for (const _ of [1, 2]) await page.click("#open button");
+    await page.sees("#title", "Twice");
+    await openTicket("Afterward");
+    assert.equal(await page.run(`[...document.querySelectorAll(".name")].filter((it) => it.textContent === "Twice").length`), 1);
+  });
+
+  it("keeps a draft per ticket until it is sent", async () => {
+    const first = await openTicket("First");
+    await page.fill("#text", "Half a thought");
+    const second = await openTicket("Second");
+    assert.equal(await draft(), "");
+    await select(first, "First");
+    assert.equal(await draft(), "Half a thought");
+    await page.press("Enter");
+    await select(second, "Second");
+    await select(first, "First");
+    assert.equal(await draft(), "");
+  });
+
+  it("removes card numbers, but not order and tracking numbers", async () => {
+    await openTicket("Numbers");
+    const kept = ["112-4839201-5573829", "9400 1118 9922 3197 4284 90", "1Z999AA10123456784", "4006381333931", "4242424242424241"];
+    const removed = ["5555-5555-5555-4444", "3782 822463 10005", "4242 4242 4242 4242 12 28 123", "6205500000000000004"];
+    await page.write([...kept, ...removed].join(" or "));
+    await page.sees("[data-state=''] .text", [...kept, ...removed.map(() => "[card number removed]")].join(" or "));
+  });
+
+  it("says that a blank subject is blank", async () => {
+    await page.openTicket("   ");
+    await page.sees("#problem", "Please enter some text.");
+  });
+
+  it("keeps a waiting message across a reload, and then sends it once", async () => {
+    const room = await openTicket("Tunnel");
+    // Unlike the outbox, the ticket list is saved after a delay.
+    await page.until("the saved list", `import("/ringpost/storage.js")
+      .then(({ indexedStorage }) => indexedStorage({ user: "carol" }).loadList())
+      .then((rooms) => rooms?.some(({ room }) => room === "${room}"))`);
+    await goOffline();
+    await page.write("In a tunnel");
+    await page.sees("[data-state=pending] .text", "In a tunnel");
+    await page.reload();
+    await select(room, "Tunnel");
+    await page.sees("[data-state=pending] .text", "In a tunnel");
+    await page.run(`sessionStorage.clear(), dispatchEvent(new Event("online"))`);
+    await page.sees("[data-state=''] .text", "In a tunnel");
+    assert.equal((await stored(room)).filter((body) => body === "In a tunnel").length, 1);
+  });
+
+  it("deletes the user's saved tickets and messages on logout", async () => {
+    const saved = `indexedDB.databases().then((all) => all.some(({ name }) => name.includes("carol")))`;
+    await page.until("the database", saved);
+    await page.click("#logout");
+    await page.sees("#login");
+    assert.equal(await page.run(saved), false);
   });
 });

@@ -7,6 +7,7 @@ from ringpost import AsyncBackend
 from ringpost.webhook_types import MessageEvent
 
 from . import model
+from .bodies import text_of
 from .tickets import DESK
 
 # Reserved: no account may use this name.
@@ -44,7 +45,7 @@ class Assistant:
         room = event["stream"].removeprefix("room:")
         try:
             # Once an agent has joined, the assistant responds only when it is mentioned.
-            if f"@{ASSISTANT}" in event["body"] or (await self._ringpost.get_members(room))["count"] == 1:
+            if f"@{ASSISTANT}" in text_of(event["body"]) or (await self._ringpost.get_members(room))["count"] == 1:
                 deltas = model.generate(await self._context(room))
                 await self._ringpost.pipe(deltas, from_=ASSISTANT, to={"room": room}, id=event["id"])
         except Exception:
@@ -52,7 +53,7 @@ class Assistant:
 
     async def _context(self, room: str) -> list[dict]:
         return [
-            {"role": "assistant" if message["from"] == ASSISTANT else "user", "content": message["body"]}
+            {"role": "assistant" if message["from"] == ASSISTANT else "user", "content": text_of(message["body"])}
             for message in (await self._ringpost.get_room_messages(room, limit=CONTEXT_MESSAGES))["messages"]
             if message["body"] and message["from"] != DESK
         ]

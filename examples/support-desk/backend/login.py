@@ -6,11 +6,14 @@ import hmac
 import secrets
 import time
 from dataclasses import dataclass
+from urllib.parse import unquote
 
 from aiohttp import web
 from ringpost import sign_token
 
 COOKIE = "desk_session"
+# Names the user that the requesting tab shows.
+USER_HEADER = "X-Desk-User"
 SESSION_TTL_S = 8 * 3600
 # Tokens cannot be revoked, so keep them short-lived. The client renews them without reconnecting.
 TOKEN_TTL_S = 300
@@ -40,7 +43,7 @@ class Session:
 
 
 class Login:
-    """Login and session routes. If your application already has a login, you need only `token`."""
+    """Login and session routes. If your application already has a login, keep `token` and `account_of`."""
 
     def __init__(self, accounts: dict[str, Account], jwt_secret: str, client_urls: list[str]):
         self._accounts = accounts
@@ -56,7 +59,7 @@ class Login:
         return web.json_response({"token": sign_token(claims, self._jwt_secret, expires_in_s=TOKEN_TTL_S)})
 
     async def me(self, request: web.Request):
-        account = self.account_of(request)
+        account = self._session_of(request).account
         return web.json_response({"user": account.name, "role": account.role, "nodes": self._client_urls})
 
     async def log_in(self, request: web.Request):
@@ -77,13 +80,24 @@ class Login:
         return response
 
     async def log_out(self, request: web.Request):
-        self._sessions.pop(request.cookies.get(COOKIE, ""), None)
+        self.account_of(request)  # An outdated tab must not end another user's session.
+        del self._sessions[request.cookies[COOKIE]]
         response = web.json_response({})
         response.del_cookie(COOKIE)
         return response
 
     def account_of(self, request: web.Request) -> Account:
+        """Returns the logged-in account, provided that the requesting tab shows the same user.
+
+        All tabs share the cookie, so a login in one of them changes it for the others.
+        """
+        account = self._session_of(request).account
+        if unquote(request.headers.get(USER_HEADER, "")) != account.name:
+            raise web.HTTPUnauthorized(text="Please log in.")
+        return account
+
+    def _session_of(self, request: web.Request) -> Session:
         session = self._sessions.get(request.cookies.get(COOKIE, ""))
         if not session or session.expires < time.time():
             raise web.HTTPUnauthorized(text="Please log in.")
-        return session.account
+        return session

@@ -2,6 +2,8 @@
 
 from ringpost.webhook_types import UnreadEvent
 
+from .bodies import text_of
+
 # Push services limit payloads to about 4 KB.
 TEXT_MAX = 500
 
@@ -13,6 +15,7 @@ async def notify(event: UnreadEvent, title: str):
     event.
     """
     # The body is missing if the message was deleted while the event was queued.
-    text = f"{event['from']}: {event['body'][:TEXT_MAX]}" if event["body"] else "New activity"
+    body = text_of(event["body"])
+    text = f"{event['from']}: {body[:TEXT_MAX]}" if body else "New activity"
     # `!r` escapes control characters in user text before it reaches the terminal.
     print(f"push to {event['user']} ({event['count']} unread in {title!r}): {text!r}")

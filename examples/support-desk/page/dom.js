@@ -16,18 +16,26 @@ export function setText(element, text) {
 }
 
 /**
- * Wraps an action in an event handler that displays any error to the user.
+ * Wraps an action in an event handler that displays any error to the user. The handler ignores
+ * events while the action is running, so a double click runs it once.
  * @param {() => unknown} action
  */
-export const withErrorBanner = (action) => async (/** @type {Event} */ event) => {
-  event.preventDefault();
-  setText($("#problem"), "");
-  try {
-    await action();
-  } catch (error) {
-    setText($("#problem"), /** @type {Error} */ (error).message);
-  }
-};
+export function withErrorBanner(action) {
+  let isRunning = false;
+  return async (/** @type {Event} */ event) => {
+    event.preventDefault();
+    if (isRunning) return;
+    isRunning = true;
+    setText($("#problem"), "");
+    try {
+      await action();
+    } catch (error) {
+      setText($("#problem"), /** @type {Error} */ (error).message);
+    } finally {
+      isRunning = false;
+    }
+  };
+}
 
 /**
  * Renders one row per item. Existing rows are reused, so that a click during an update is not lost.

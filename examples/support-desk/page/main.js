@@ -2,29 +2,32 @@
 
 import { connect } from "/ringpost/index.js";
 import { conversations } from "/ringpost/live/index.js";
+import { indexedStorage } from "/ringpost/storage.js";
 
-import { api, LoggedOut } from "./api.js";
+import { actAs, api, LoggedOut } from "./api.js";
+import { textOf } from "./bodies.js";
 import { $, input, renderRows, setText, withErrorBanner } from "./dom.js";
 import { showTicket } from "./ticket.js";
 
 /** @typedef {{user: string, role: "customer" | "agent", nodes: string[]}} Me */
 
+/** Tells the other tabs of a login or logout, because they share the session cookie. */
+const sessionChanges = new BroadcastChannel("session");
+
 /** Fetches a token. The client calls this on each connection and before the token expires. */
-async function token() {
-  try {
-    return (await api("token")).token;
-  } catch (error) {
-    if (error instanceof LoggedOut) location.reload();
-    throw error;
-  }
-}
+const token = async () => (await api("token")).token;
 
 /** @param {Me} me */
 function showDesk(me) {
+  actAs(me.user);
+  sessionChanges.onmessage = () => location.reload();
+
   // The client locates the user's node and fails over if it dies. The live lists reload anything
   // they missed, so `catchUp` is not needed.
   const client = connect({ url: me.nodes, token, catchUp: false });
-  const list = conversations(client);
+  // The storage keeps the tickets and any unsent messages across a reload.
+  const storage = indexedStorage({ user: me.user, onError: console.warn });
+  const list = conversations(client, { storage });
   let selected = "";
   let hideTicket = () => {};
 
@@ -44,7 +47,7 @@ function showDesk(me) {
       row.dataset.room = room;
       setText($(".name", row), data.title ?? "");
       setText($(".unread", row), unread ? String(unread) : "");
-      setText($(".last", row), last?.body ?? "");
+      setText($(".last", row), textOf(last?.body));
       $("button", row).ariaCurrent = String(room === selected);
       $("button", row).onclick = () => select(room);
     });
@@ -63,7 +66,10 @@ function showDesk(me) {
     input("#subject").value = "";
   });
   $("#logout").onclick = withErrorBanner(async () => {
+    // Clear first, so that nothing stays on a shared computer even if the request fails.
+    await storage.clear();
     await api("logout");
+    sessionChanges.postMessage("logout");
     await client.close();
     location.reload();
   });
@@ -74,6 +80,7 @@ function showDesk(me) {
 function showLogin() {
   $("#login").onsubmit = withErrorBanner(async () => {
     await api("login", { user: input("#user").value.trim(), password: input("#password").value });
+    sessionChanges.postMessage("login");
     location.reload();
   });
   $("#login").hidden = false;

@@ -3,6 +3,7 @@
 import { readersOf } from "/ringpost/live/index.js";
 
 import { api } from "./api.js";
+import { textOf } from "./bodies.js";
 import { $, input, renderRows, setText, withErrorBanner } from "./dom.js";
 
 /** @typedef {import("./main.js").Me} Me */
@@ -12,6 +13,12 @@ import { $, input, renderRows, setText, withErrorBanner } from "./dom.js";
 
 const TIME = new Intl.DateTimeFormat(undefined, { timeStyle: "short" });
 const NOTES = { pending: "Sending…", open: "", cancelled: "Stopped", timed_out: "Timed out", edited: "Edited", deleted: "Deleted" };
+
+/**
+ * The composer's text in each ticket that the user has switched away from, by room.
+ * @type {Map<string, string>}
+ */
+const drafts = new Map();
 
 /**
  * Shows a ticket, and returns a function that closes the view.
@@ -47,7 +54,7 @@ export function showTicket(client, chat, room, me) {
     row.classList.toggle("mine", from === me.user);
     row.ariaBusy = String(state === "open");
     setText($(".from", row), `${from} · ${TIME.format(ts)}`);
-    setText($(".text", row), body ?? "");
+    setText($(".text", row), textOf(body));
     setText($(".note", row), note ?? (readers.length ? `Read by ${readers.join(", ")}` : ""));
     $(".stop", row).onclick = withErrorBanner(() => client.cancel({ room }, id, { author: from }));
     $(".discard", row).onclick = () => chat.discard(id);
@@ -68,7 +75,10 @@ export function showTicket(client, chat, room, me) {
 
   $("#welcome").hidden = true;
   $("#ticket").hidden = false;
-  field.value = "";
+  field.value = drafts.get(room) ?? "";
   field.focus();
-  return chat.close;
+  return () => {
+    drafts.set(room, field.value);
+    chat.close();
+  };
 }

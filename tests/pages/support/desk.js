@@ -61,12 +61,14 @@ export class Desk {
   }
 
   /**
-   * Sends a GET request to the admin API on n2.
+   * Sends a request to the admin API on n2.
    * @param {string} path
+   * @param {object} [json] if present, the request is a POST
    */
-  async admin(path) {
-    const headers = { authorization: `Bearer ${this.secret("api-key")}` };
-    return (await fetch(this.nodes[1].admin + path, { headers })).json();
+  async admin(path, json) {
+    const headers = { authorization: `Bearer ${this.secret("api-key")}`, "content-type": "application/json" };
+    const post = json && { method: "POST", body: JSON.stringify(json) };
+    return (await fetch(this.nodes[1].admin + path, { headers, ...post })).json();
   }
 
   /**
@@ -79,7 +81,7 @@ export class Desk {
     const body = new URLSearchParams({ user, password });
     const { headers } = await fetch(`${url}/api/login`, { method: "POST", headers: { origin: url }, body });
     const [cookie] = headers.get("set-cookie").split(";");
-    return (path, origin = url) => fetch(`${url}/api/${path}`, { method: "POST", headers: { origin, cookie } });
+    return (path, origin = url) => fetch(`${url}/api/${path}`, { method: "POST", headers: { origin, cookie, "x-desk-user": user } });
   }
 
   /** Presses Ctrl-C, and returns the exit code. */
@@ -90,6 +92,18 @@ export class Desk {
 }
 
 export class Visitor extends Browser {
+  /** @returns {Promise<Visitor & {close: () => Promise<void>}>} */
+  async openTab() {
+    return Object.setPrototypeOf(await super.openTab(), Visitor.prototype);
+  }
+
+  /** Reloads the page and waits for the new document. */
+  async reload() {
+    await this.run("window.isOld = true");
+    await this.call("Page.reload");
+    await until("the new page", () => this.run("!window.isOld").catch(() => false));
+  }
+
   /**
    * Waits until a matching element is visible and contains `text`.
    * @param {string} selector
