@@ -436,6 +436,20 @@ describe("the demo page UI", { skip: withoutBrowser }, () => {
     assert.deepEqual(await demo.texts(alice(":is(.waiting, .unloaded:not([hidden]))")), [""]);
   });
 
+  it("sends a message that was waiting for a connection once after a reload", async () => {
+    await demo.openRoom(PRIVATE, "alice", "bob");
+    await demo.click(alice(".network"));
+    await demo.write("alice", "before the reload");
+    await demo.last("alice", { text: "before the reload", receipt: "waiting for connection" });
+    await demo.reload();
+    for (const user of ["alice", "bob"]) {
+      await demo.last(user, { text: "before the reload", state: "complete" });
+      assert.equal((await demo.messages(user)).filter(({ text }) => text === "before the reload").length, 1);
+    }
+    const { lost, duplicated } = await demo.counts();
+    assert.deepEqual({ lost, duplicated }, { lost: 0, duplicated: 0 });
+  });
+
   it("does not clip long or stacked ring labels", async () => {
     const clipped = await demo.run(`Promise.all([import("/cluster.js"), import("/ring.js")]).then(([{ cluster }, { drawRing }]) => {
       const rooms = ["A long title of a room", "A second", "A third"];

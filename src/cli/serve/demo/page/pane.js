@@ -2,6 +2,7 @@
 
 import { connect } from "/ringpost/index.js";
 import { conversations } from "/ringpost/live/index.js";
+import { indexedStorage } from "/ringpost/storage.js";
 import { addresses, ownerOf } from "./cluster.js";
 import { AGENT, ASSISTED_ROOM, titleOf, titles } from "./desk.js";
 import { byId, chip, cloneTemplate, find, now, tint, write } from "./dom.js";
@@ -15,6 +16,13 @@ import { countDeliveries } from "./traffic.js";
  * @type {Record<string, string>}
  */
 const REDIRECT_REASONS = { drain: "the node is stopping", moved: "the ring changed", not_owner: "redirected to the owner" };
+
+/**
+ * Returns a storage that keeps unsent messages across a reload. It saves no conversations, because
+ * the next run of the demo starts with new ones.
+ * @param {string} user
+ */
+const outboxStorage = (user) => ({ ...indexedStorage({ user, name: "ringpost-demo", onError: console.warn }), saveList() {}, saveChat() {} });
 
 export class Pane {
   user;
@@ -53,7 +61,7 @@ export class Pane {
 
     // Use a shorter backoff than the default, so that reconnects are quick to watch.
     const client = (this.client = connect({ url: addresses(), user, backoffFirstMs: 250, backoffMaxMs: 3000, ...this.#network.options }));
-    const list = (this.#conversations = conversations(client));
+    const list = (this.#conversations = conversations(client, { storage: outboxStorage(user) }));
     this.#list = new List(this.#find(".conversations"), user, (room) => this.#open(room));
     this.#thread = new Thread(this.#find(".thread"), user, client);
     const createdAt = Date.now();
