@@ -7,6 +7,10 @@
 # one node, or two if there are at least five.
 nodes: 3
 
+# `helm upgrade` fails if it could restart a pod while another is not ready. Set this for one upgrade
+# that repairs that pod, and then back to false. See "Upgrade the cluster" in deploy/README.md.
+skipReadinessCheck: false
+
 image:
   # Build the image from this repository's Dockerfile and push it to a registry that your cluster
   # can reach. This name is a placeholder.
@@ -17,9 +21,9 @@ image:
 imagePullSecrets: []
 
 ingress:
-  # The host name that clients connect to, such as ws.example.com. If empty, no Ingress is created
-  # and only in-cluster clients can connect.
-  # The Ingress claims only /ws, /locate, /connection/websocket, /connection/http_stream,
+  # The host name that clients connect to, such as ws.example.com. If empty, only in-cluster clients
+  # can connect.
+  # The chart claims only /ws, /locate, /connection/websocket, /connection/http_stream,
   # /connection/sse, /emulation and the per-node paths, so your website can share the host name.
   host: ""
   # How clients reach the nodes:
@@ -28,12 +32,15 @@ ingress:
   # - one-address: All nodes share one URL. Use this for clients that cannot follow redirects. Most
   #   messages take an extra hop, and clients must reconnect when their node restarts.
   routing: path-per-node
+  # An existing Gateway, such as {name: public, namespace: gateways, sectionName: https}. If set, the
+  # chart creates HTTPRoutes instead of an Ingress, and the Gateway's listener has the certificate.
+  gateway: {}
   # The IngressClass. If empty, the cluster's default is used.
   className: ""
-  # Ingress annotations. For example, {cert-manager.io/cluster-issuer: letsencrypt} issues a
-  # certificate into `tlsSecret`. The chart is designed for in-cluster controllers such as
-  # ingress-nginx and Traefik. Configure a cloud load balancer to check /readyz and to keep idle
-  # connections open for at least 40 s.
+  # Annotations for the Ingress or the HTTPRoutes. On an Ingress,
+  # {cert-manager.io/cluster-issuer: letsencrypt} issues a certificate into `tlsSecret`. The chart is
+  # designed for in-cluster controllers such as Traefik. Configure a cloud load balancer to check
+  # /readyz and to keep idle connections open for at least 40 s.
   annotations: {}
   # If false, clients use ws:// instead of wss://. For evaluation only.
   tls: true
@@ -43,7 +50,8 @@ ingress:
   # Networks whose X-Forwarded-For header the nodes trust for limits and logs. The default covers
   # all private networks, which lets any pod spoof a client address, so narrow it to your ingress
   # controller's pods. Clients that appear to come from these networks are exempt from per-address
-  # limits, so set `externalTrafficPolicy: Local` on the controller's Service.
+  # limits, so set `externalTrafficPolicy: Local` on the controller's Service. Google's load
+  # balancer needs other addresses: see docs/operations/proxies.md.
   trustedProxies: [10.0.0.0/8, 172.16.0.0/12, 192.168.0.0/16, "fc00::/7"]
 
 # How nodes authenticate users. Your own server logs users in and issues each a token (JWT).

@@ -5,7 +5,8 @@
 #   kubectl create secret generic ringpost-proxy --from-file=deploy/secrets/cluster
 #   kubectl apply -f deploy/proxy/kubernetes.yaml
 ---
-# The ingress controller must support WebSockets and unbuffered responses.
+# The ingress controller must support WebSockets and unbuffered responses. With the Gateway API,
+# replace this with the HTTPRoute in ../README.md.
 apiVersion: networking.k8s.io/v1
 kind: Ingress
 metadata:

@@ -152,6 +152,65 @@ the scale-down job removes it, which itself needs a quorum. Any pod may be one o
 {{- end }}
 {{- end }}
 
+{{/*
+Rejects an upgrade that could take a second node down. Pods are replaced from the highest ordinal to
+the lowest, and with `podManagementPolicy: Parallel`, Kubernetes ignores the readiness of the pods
+that it has not reached. A pod that is down is therefore harmless only if no ready pod has a higher
+ordinal, as when an upgrade is stuck on a bad image. The next upgrade then replaces that pod first.
+*/}}
+{{- define "ringpost.checkReadiness" -}}
+{{- $name := include "ringpost.name" . }}
+{{- $set := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+{{- $down := "" }}
+{{- range until (int (dig "spec" "replicas" 0 $set)) }}
+{{- $podName := printf "%s-%d" $name . }}
+{{- $pod := lookup "v1" "Pod" $.Release.Namespace $podName }}
+{{- $isReady := false }}
+{{- range dig "status" "conditions" list $pod }}
+{{- if and (eq .type "Ready") (eq .status "True") }}
+{{- $isReady = not (dig "metadata" "deletionTimestamp" "" $pod) }}
+{{- end }}
+{{- end }}
+{{- if not $isReady }}
+{{- $down = $podName }}
+{{- else if $down }}
+{{- fail (printf "%s is not ready, so restarting %s could lose the quorum: wait for it, or see \"Upgrade the cluster\" in deploy/README.md" $down $podName) }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{/* The paths at which clients open new connections, separated by spaces. */}}
+{{- define "ringpost.entryPaths" -}}
+/ws /locate /connection/websocket /connection/http_stream /connection/sse /emulation
+{{- end }}
+
+{{/* An HTTPRoute that sends `paths` of one `type` to `service`. `root` is the chart's root context. */}}
+{{- define "ringpost.httpRoute" -}}
+{{- $ingress := .root.Values.ingress -}}
+apiVersion: gateway.networking.k8s.io/v1
+kind: HTTPRoute
+metadata:
+  name: {{ .service }}
+  labels:
+    {{- include "ringpost.labels" .root | nindent 4 }}
+  {{- with $ingress.annotations }}
+  annotations:
+    {{- toYaml . | nindent 4 }}
+  {{- end }}
+spec:
+  parentRefs:
+    - {{ toJson $ingress.gateway }}
+  hostnames: [{{ $ingress.host | quote }}]
+  rules:
+    - matches:
+        {{- range .paths }}
+        - path: {type: {{ $.type }}, value: {{ . }}}
+        {{- end }}
+      backendRefs:
+        - name: {{ .service }}
+          port: 7001
+{{- end }}
+
 {{/* Settings shared by all nodes, as TOML. */}}
 {{- define "ringpost.toml" -}}
 {{- $secrets := "/etc/ringpost/secrets" }}

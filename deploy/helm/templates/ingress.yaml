@@ -2,6 +2,20 @@
 {{- if .host }}
 {{- $name := include "ringpost.name" $ }}
 {{- $nodes := ternary 0 (int $.Values.nodes) (eq .routing "one-address") }}
+{{- $entryPaths := splitList " " (include "ringpost.entryPaths" $) }}
+{{- if .gateway }}
+{{- if or .className .tlsSecret }}
+{{- fail "ingress.gateway: className and tlsSecret apply only to an Ingress; set the certificate on the Gateway's listener" }}
+{{- end }}
+# Entry points for new connections.
+{{ include "ringpost.httpRoute" (dict "root" $ "service" $name "type" "Exact" "paths" $entryPaths) }}
+{{- range until $nodes }}
+{{- $node := printf "%s-%d" $name . }}
+---
+# A redirect target. Each node has its own route, because one route is limited to 16 rules.
+{{ include "ringpost.httpRoute" (dict "root" $ "service" $node "type" "PathPrefix" "paths" (list (print "/" $node))) }}
+{{- end }}
+{{- else }}
 apiVersion: networking.k8s.io/v1
 kind: Ingress
 metadata:
@@ -28,7 +42,7 @@ spec:
       http:
         paths:
           # Entry points for new connections.
-          {{- range list "/ws" "/locate" "/connection/websocket" "/connection/http_stream" "/connection/sse" "/emulation" }}
+          {{- range $entryPaths }}
           - path: {{ . }}
             pathType: Exact
             backend:
@@ -47,6 +61,7 @@ spec:
                 port:
                   name: clients
           {{- end }}
+{{- end }}
 {{- range until $nodes }}
 ---
 apiVersion: v1

@@ -1,6 +1,9 @@
 {{- $name := include "ringpost.name" . }}
 {{- $isLookup := eq .Values.zones.source "lookup" }}
 {{- include "ringpost.checkScaleDown" . }}
+{{- if not .Values.skipReadinessCheck }}
+{{- include "ringpost.checkReadiness" . }}
+{{- end }}
 # All nodes share one configuration. Each derives its ID and addresses from its pod, and the only
 # seed is a DNS name that resolves to every node.
 apiVersion: apps/v1
