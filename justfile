@@ -63,9 +63,13 @@ generate:
 book:
     .ci/run book
 
-# Checks dependency licenses against deny.toml. Works offline.
+# Checks the dependencies' licenses, bans and sources against deny.toml.
 licenses:
     .ci/run licenses
+
+# Checks the dependencies for known vulnerabilities. Needs access to GitHub.
+advisories:
+    .ci/run advisories
 
 # Checks the minimum supported Rust version.
 msrv:

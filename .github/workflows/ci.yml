@@ -56,15 +56,11 @@ jobs:
           node-version: 26
           package-manager-cache: false
       - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
-        if: env.RUNS_ALL == 'true'
         with:
           init-shell: none
       - name: Let root use the runner's checkout
         run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: rustup component add clippy rustfmt
-      # .ci/run skips the check of bans and sources without it.
-      - run: cargo install --locked cargo-deny
-        if: env.RUNS_ALL == 'true'
       - uses: actions/download-artifact@v8
         if: inputs.artifact
         with:
@@ -119,6 +115,20 @@ jobs:
       - name: Let root use the runner's checkout
         run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: .ci/run tools long
+
+  # A separate job, because a new advisory can fail it without any change to the code.
+  advisories:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
+        with:
+          init-shell: none
+      - run: rustup default 1.100
+      - run: .ci/run advisories
 
   # The tests require Linux. This job catches macOS build and packaging failures before a release.
   macos:
