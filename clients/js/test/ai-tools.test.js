@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { after, before, describe, test } from "node:test";
 
-import { assistant, OLDEST } from "./support/assistant.js";
+import { assistant } from "./support/assistant.js";
 import { Cluster } from "./support/cluster.js";
 import { withoutCluster } from "./support/platform.js";
 import { until } from "./support/wait.js";
@@ -60,10 +60,8 @@ describe("an assistant's tools", { skip: withoutCluster }, () => {
     await page.shows("ready", "Refund both", "");
     decide(page, true, 1);
     (await app.nextCall()).say("Done").end();
-    // `ai` 7.0.0 sends no chunk for a denial.
-    const denied = OLDEST === "7" ? "approval-responded" : "output-denied";
     for (const each of [page, await app.open()]) {
-      await each.showsCalls(denied, "output-available", "output-available");
+      await each.showsCalls("output-denied", "output-available", "output-available");
     }
     assert.deepEqual(app.refunds, [2]);
   });
@@ -266,7 +264,6 @@ describe("an assistant's tools", { skip: withoutCluster }, () => {
   });
 
   test("a client cannot supply the output of a backend tool that was cut off by the token limit", async (t) => {
-    if (OLDEST) return t.diagnostic("this release runs the tool, so no call is left waiting");
     const app = await assistant(t, cluster);
     const page = await app.open();
     (await page.ask("Find")).use("search").end("length");

@@ -3,16 +3,13 @@
 import assert from "node:assert/strict";
 import { after, before, describe, test } from "node:test";
 
-import { assistant, OLDEST } from "./support/assistant.js";
+import { assistant } from "./support/assistant.js";
 import { Cluster } from "./support/cluster.js";
 import { WebSocket, withoutCluster } from "./support/platform.js";
 import { until } from "./support/wait.js";
 import { loadMessages, loadText, originOf, textOf } from "ringpost/ai/backend";
 
 const lastState = (page) => (originOf(page.chat.messages.at(-1)) ?? { state: "none" }).state;
-
-/** The status of `useChat` after a `start` chunk. */
-const BEFORE_CONTENT = OLDEST ? "streaming" : "submitted";
 
 describe("an assistant", { skip: withoutCluster }, () => {
   let cluster;
@@ -124,7 +121,7 @@ describe("an assistant", { skip: withoutCluster }, () => {
     for (const page of [laptop, phone]) await page.shows("ready", "Hi", "a");
     laptop.chat.regenerate();
     await app.nextCall();
-    await phone.shows(BEFORE_CONTENT, "Hi", "");
+    await phone.shows("submitted", "Hi", "");
     await phone.chat.stop();
     for (const page of [laptop, phone, await app.open()]) await page.shows("ready", "Hi", "");
   });
@@ -133,7 +130,7 @@ describe("an assistant", { skip: withoutCluster }, () => {
     const app = await assistant(t, cluster);
     const [laptop, phone] = [await app.open(), await app.open()];
     await laptop.ask("Hi");
-    await phone.shows(BEFORE_CONTENT, "Hi", "");
+    await phone.shows("submitted", "Hi", "");
     await laptop.chat.stop();
     await phone.shows("ready", "Hi", "");
     // Once the laptop shows this edit, it has also merged the stopped response.

@@ -27,7 +27,8 @@ export function chunksOf({ body }) {
 }
 
 /**
- * Like the AI SDK's `createUIMessageStreamResponse` with `keepAliveMs`, which `ai` 6 lacks.
+ * Like the AI SDK's `createUIMessageStreamResponse` with `keepAliveMs`, but that keeps its timer
+ * running for as long as the body is neither read to its end nor cancelled.
  * @param {ReadableStream<Part>} chunks
  * @param {Headers} [original] the headers of the app's own response
  */

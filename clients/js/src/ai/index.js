@@ -41,7 +41,6 @@ export function useRoomSync(chat, transport, { markRead = true } = {}) {
     return transport.attach({
       update: () => void (isCurrent() && sync.update(latest.current)),
       rewind: (turn) => void (isCurrent() && sync.rewind(latest.current, turn)),
-      send: (metadata) => void (isCurrent() && latest.current.sendMessage(undefined, { metadata })),
       rename: (id, newId) => void (isCurrent() && sync.rename(latest.current, id, newId)),
     });
   }, [sync, chat.setMessages]);

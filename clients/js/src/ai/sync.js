@@ -133,8 +133,7 @@ export class Sync {
   }
 
   /**
-   * Empties a response and makes it the last message. `ai` 6 can stream only into the last message,
-   * and appends to whatever it contains.
+   * Empties a response and makes it the last message, so that its replay starts from nothing.
    * @param {Chat} chat
    * @param {Turn} turn
    */

@@ -14,12 +14,8 @@ import { keyOf, treeOf } from "./turns.js";
  * @typedef {object} Page the mounted `useRoomSync`
  * @property {() => void} update
  * @property {(turn: Turn) => void} rewind empties a response, so that it can be replayed
- * @property {(metadata: object) => void} send makes `useChat` send its messages as they are
  * @property {(id: string, newId: string) => void} rename changes the ID of a message
  */
-
-/** @returns {Promise<never>} */
-const never = () => new Promise(() => {});
 
 export class Transport {
   resumeStreamIsReplay = true;
@@ -35,7 +31,7 @@ export class Transport {
   previous;
   /**
    * The response that `useChat` is reading from the room.
-   * @type {{turn: Turn, controller: AbortController, isReplaced?: boolean} | undefined}
+   * @type {{turn: Turn, controller: AbortController} | undefined}
    */
   following;
   /**
@@ -51,11 +47,6 @@ export class Transport {
   /** @type {Page | undefined} */
   #page;
   #settings;
-  /**
-   * The responses to follow, by the `metadata` of the request that stands in for a resume.
-   * @type {WeakMap<any, Turn>}
-   */
-  #resumes = new WeakMap();
   /** @type {Set<() => void>} */
   #watchers = new Set();
   /** @type {Set<string>} */
@@ -136,12 +127,7 @@ export class Transport {
 
   /** @param {import("./exchange.js").SendOptions} options */
   async sendMessages(options) {
-    if (this.following) this.following.isReplaced = true;
     this.following?.controller.abort();
-    const resumed = this.#resumes.get(options.metadata);
-    // An automatic request after the response repeats the metadata.
-    this.#resumes.delete(options.metadata);
-    if (resumed) return this.#follow(resumed, options.abortSignal, true);
     if (!this.#page) this.warn("call `useRoomSync(chat, transport)`, or the room is not used.");
     if (this.store.snapshot().hasNewer) this.store.actions.jumpTo();
     this.previous = this.exchange?.isComplete ? this.exchange : undefined;
@@ -157,31 +143,19 @@ export class Transport {
   /** @param {{abortSignal?: AbortSignal}} options */
   async reconnectToStream({ abortSignal }) {
     const turn = this.exchange?.isReading ? undefined : this.openResponse();
-    if (turn && !abortSignal && this.#page) {
-      // Older releases of the AI SDK report Stop only to `sendMessages`, so the response is read
-      // there. This call must not end, or `useChat` would forget that request.
-      const metadata = {};
-      this.#resumes.set(metadata, turn);
-      this.#page.rewind(turn);
-      this.#page.send(metadata);
-      return never();
-    }
     // `useChat` has just aborted its previous resume, which was not a Stop.
     this.following?.controller.abort();
     if (!turn) return null;
     this.#page?.rewind(turn);
-    return this.#follow(turn, abortSignal, false);
+    return this.#follow(turn, abortSignal);
   }
 
   /**
    * @param {Turn} turn
    * @param {AbortSignal | undefined} abortSignal
-   * @param {boolean} isRequest whether `useChat` takes this for a request. If one ends after the
-   *   next has begun, it forgets the next, which Stop then cannot reach.
    */
-  #follow(turn, abortSignal, isRequest) {
+  #follow(turn, abortSignal) {
     const controller = new AbortController();
-    /** @type {NonNullable<Transport["following"]>} */
     const following = (this.following = { turn, controller });
     this.dismissed = keyOf(turn.last);
     controller.signal.addEventListener("abort", () => {
@@ -192,14 +166,7 @@ export class Transport {
       controller.abort();
     });
     const chunks = follow(this.store, turn, controller.signal);
-    async function* untilReplaced() {
-      try {
-        yield* chunks;
-      } catch (error) {
-        throw isRequest && following.isReplaced ? await never() : error;
-      }
-    }
-    return this.#toStream(untilReplaced(), () => {
+    return this.#toStream(chunks, () => {
       if (!abortSignal?.aborted) controller.abort();
     });
   }

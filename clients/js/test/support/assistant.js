@@ -5,7 +5,7 @@ import { mount } from "./react.js";
 
 import { useChat } from "@ai-sdk/react";
 import * as ai from "ai";
-import * as mocks from "ai/test";
+import { MockLanguageModelV4 } from "ai/test";
 import { createElement as h } from "react";
 import { useRoomSync, useRoomTransport } from "ringpost/ai";
 import { respond, textOf } from "ringpost/ai/backend";
@@ -14,14 +14,6 @@ import { RingpostProvider } from "ringpost/react";
 import { z } from "zod";
 
 import { until } from "./wait.js";
-
-/** `check` also runs these tests on `ai` 6, whose API differs in a few names. */
-const MockLanguageModel = mocks.MockLanguageModelV4 ?? mocks.MockLanguageModelV3;
-const toChunks = (result, options) =>
-  ai.toUIMessageStream?.({ stream: result.stream, ...options }) ?? result.toUIMessageStream(options);
-
-/** The major version, if the tests run on its oldest supported release. */
-export const OLDEST = process.env.RINGPOST_AI_MAJOR;
 
 /** One model invocation. The test writes its output. */
 class Call {
@@ -67,7 +59,7 @@ class Call {
 export function scriptedModel() {
   const calls = [];
   let taken = 0;
-  const model = new MockLanguageModel({
+  const model = new MockLanguageModelV4({
     async doStream(options) {
       calls.push(new Call(options));
       return { stream: calls.at(-1).stream };
@@ -90,15 +82,13 @@ export async function assistant(t, cluster, backendOptions) {
     search: { inputSchema, execute: () => app.found },
     locate: { inputSchema },
   };
-  // `ai` 6 has no `toolApproval`.
-  if (!mocks.MockLanguageModelV4) tools.refund.needsApproval = true;
   async function answer({ messages, abortSignal }) {
     const result = ai.streamText({
       ...{ model, tools, abortSignal, toolApproval: { refund: "user-approval" }, stopWhen: ai.stepCountIs(5) },
       messages: await ai.convertToModelMessages(messages),
       onError,
     });
-    return toChunks(result, { sendSources: true });
+    return ai.toUIMessageStream({ stream: result.stream, sendSources: true });
   }
   const onError = (error) => app.errors.push(error);
   const responses = [];

@@ -18,7 +18,6 @@ import { expectedPrompt } from "./prompt.js";
 import { BODIES, PAUSE, Scenario, THROW } from "./scenario.js";
 import { until, within } from "./wait.js";
 
-const IS_AI_6 = process.env.RINGPOST_AI_MAJOR === "6";
 const USER = "alice";
 const STEPS = 6;
 /** The prefix of the IDs that the reference generates. Only these may differ in the room. */
@@ -349,16 +348,12 @@ class Run {
 
 /**
  * Removes what differs until a followed response ends. Its calls are `providerExecuted`, so that
- * the page runs no tools, and `ai` 6 has no chunk that could carry the user's approval. It keeps
- * the ID that it had when the page began to follow it.
+ * the page runs no tools. It keeps the ID that it had when the page began to follow it.
  */
 function asFollowed(messages) {
   const copy = asJson(messages);
   delete copy.at(-1)?.id;
-  for (const part of copy.at(-1)?.parts ?? []) {
-    delete part.providerExecuted;
-    if (IS_AI_6 && part.approval) part.approval = { id: part.approval.id };
-  }
+  for (const part of copy.at(-1)?.parts ?? []) delete part.providerExecuted;
   return copy;
 }
 

@@ -1,4 +1,4 @@
-// Generates user actions and response streams from a seed. It uses only what `ai` 6 and 7 share.
+// Generates user actions and response streams from a seed.
 
 import { isDeepStrictEqual } from "node:util";
 
