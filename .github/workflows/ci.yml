@@ -47,24 +47,20 @@ jobs:
       # Builds and tools take about 15 GB, but a runner only guarantees 14 GB.
       - name: Free disk space
         run: find /unused -mindepth 2 -delete && df -h .
-      - uses: actions/checkout@v6
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       # Debian's Node is too old.
-      - uses: actions/setup-node@v6
+      - uses: actions/setup-node@v7
         with:
           node-version: 26
           package-manager-cache: false
-      - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
-        if: env.RUNS_ALL == 'true'
+      - uses: mamba-org/setup-micromamba@f457c30a868e4760d3a6fcea5f25dc655b8edf39 # v3.2.1
         with:
           init-shell: none
       - name: Let root use the runner's checkout
         run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: rustup component add clippy rustfmt
-      # .ci/run skips the check of bans and sources without it.
-      - run: cargo install --locked cargo-deny
-        if: env.RUNS_ALL == 'true'
       - uses: actions/download-artifact@v8
         if: inputs.artifact
         with:
@@ -106,26 +102,40 @@ jobs:
     steps:
       - name: Free disk space
         run: find /unused -mindepth 2 -delete && df -h .
-      - uses: actions/checkout@v6
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
-      - uses: actions/setup-node@v6
+      - uses: actions/setup-node@v7
         with:
           node-version: 26
           package-manager-cache: false
-      - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
+      - uses: mamba-org/setup-micromamba@f457c30a868e4760d3a6fcea5f25dc655b8edf39 # v3.2.1
         with:
           init-shell: none
       - name: Let root use the runner's checkout
         run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: .ci/run tools long
 
+  # A separate job, because a new advisory can fail it without any change to the code.
+  advisories:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v7
+        with:
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@f457c30a868e4760d3a6fcea5f25dc655b8edf39 # v3.2.1
+        with:
+          init-shell: none
+      - run: rustup default 1.100
+      - run: .ci/run advisories
+
   # The tests require Linux. This job catches macOS build and packaging failures before a release.
   macos:
     runs-on: macos-15
     timeout-minutes: 30
     steps:
-      - uses: actions/checkout@v6
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - run: cargo build --locked --bin ringpost
