@@ -220,7 +220,7 @@ impl Key {
 
     /// Creates an RSA key from big-endian components. Returns `None` unless the modulus is odd and
     /// has 2,048 (RFC 7518, section 3.3) to 8,192 bits, and the exponent is odd and has 2 to 33
-    /// bits. *ring* cannot verify signatures with any other key.
+    /// bits. Signatures cannot be verified with any other key.
     fn from_rsa(modulus: &[u8], exponent: &[u8]) -> Option<Self> {
         // Strip leading zeros, so that the lengths reflect the actual sizes.
         let [modulus, exponent] = [modulus, exponent]
