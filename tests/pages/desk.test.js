@@ -349,7 +349,8 @@ describe("the support desk in everyday use", { skip: withoutDesk }, () => {
   it("removes card numbers, but not order and tracking numbers", async () => {
     await openTicket("Numbers");
     const kept = ["112-4839201-5573829", "9400 1118 9922 3197 4284 90", "1Z999AA10123456784", "4006381333931", "4242424242424241"];
-    const removed = ["5555-5555-5555-4444", "3782 822463 10005", "4242 4242 4242 4242 12 28 123", "6205500000000000004"];
+    const removed = ["5555-5555-5555-4444", "3782 822463 10005", "4242 4242 4242 4242 12 28 123", "6205500000000000004",
+      "4242 4242 4242 4242123", "42424242424242421228", "４２４２４２４２４２４２４２４２"];
     await page.write([...kept, ...removed].join(" or "));
     await page.sees("[data-state=''] .text", [...kept, ...removed.map(() => "[card number removed]")].join(" or "));
   });

@@ -19,10 +19,16 @@ def _contains_card(number: str) -> bool:
     for start in range(len(groups)):
         digits = ""
         for group in groups[start : start + CARD_DIGITS_MAX]:
-            digits += group
-            if CARD.fullmatch(digits) and _passes_luhn_check(digits):
+            # `int` also reads other scripts' digits, such as the full-width ones of Japanese keyboards.
+            digits += "".join(str(int(digit)) for digit in group)
+            # A security code or an expiry date may follow without a separator.
+            if any(_is_card(candidate) for candidate in (digits, digits[:-3], digits[:-4])):
                 return True
     return False
+
+
+def _is_card(digits: str) -> bool:
+    return bool(CARD.fullmatch(digits)) and _passes_luhn_check(digits)
 
 
 def _passes_luhn_check(digits: str) -> bool:

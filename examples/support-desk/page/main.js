@@ -66,9 +66,8 @@ function showDesk(me) {
     input("#subject").value = "";
   });
   $("#logout").onclick = withErrorBanner(async () => {
-    // Clear first, so that nothing stays on a shared computer even if the request fails.
-    await storage.clear();
-    await api("logout");
+    // Start both at once, so that a failure of one does not prevent the other.
+    await Promise.all([storage.clear().catch(console.warn), api("logout")]);
     sessionChanges.postMessage("logout");
     await client.close();
     location.reload();
