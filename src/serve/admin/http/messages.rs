@@ -19,15 +19,16 @@ use super::extract::{AdminState, AsUser, IdempotencyHeader, Query, RoomPath, Use
 use crate::Admin;
 use crate::response::{HandlerResult, json};
 
+// The patterns allow offsets below 9 * 10^15, which is just under `OFFSET_END`.
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(super) struct MessagesQuery {
     /// Return messages before this position, given as `EPOCH:OFFSET`. Cannot be combined with
     /// `since`.
-    #[param(pattern = "^[A-Za-z0-9_-]{1,64}:[0-9]{1,16}$")]
+    #[param(pattern = "^[A-Za-z0-9_-]{1,64}:[0-8]?[0-9]{1,15}$")]
     before: Option<String>,
     /// Return messages after this position, given as `EPOCH:OFFSET`.
-    #[param(pattern = "^[A-Za-z0-9_-]{1,64}:[0-9]{1,16}$")]
+    #[param(pattern = "^[A-Za-z0-9_-]{1,64}:[0-8]?[0-9]{1,15}$")]
     since: Option<String>,
     /// The sender of the message to center the page on. Requires `around_id`, and cannot be
     /// combined with `before` or `since`.
