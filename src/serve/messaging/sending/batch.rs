@@ -130,12 +130,6 @@ impl Batches {
             self.transient.len() - 1
         });
         let batch = &mut self.transient[index];
-        if batch.messages.count() == 1 {
-            // More are likely to follow, and growing step by step would copy them several times.
-            let expected = FULL_MESSAGES / 2;
-            let bytes = (expected * batch.messages.text().len()).min(FULL_BYTES);
-            batch.messages.reserve(expected, bytes);
-        }
         let mut number = NumBuffer::new();
         let id = if has_receipt {
             &send.id
