@@ -209,11 +209,14 @@ fn invalid_values_are_rejected() {
 /// Object kinds, keyed by API version.
 type Kinds = BTreeMap<String, BTreeSet<String>>;
 
-/// Responds to a request as a minimal Kubernetes API server that contains only `object`.
-fn api_response(path: &str, kinds: &Kinds, object: &Value) -> Option<Value> {
-    let kind = object["kind"].as_str()?.to_lowercase();
-    if path.ends_with(&format!("/namespaces/chat/{kind}s/ringpost")) {
-        return Some(object.clone());
+/// Responds to a request as a minimal Kubernetes API server that contains only `objects`.
+fn api_response(path: &str, kinds: &Kinds, objects: &[Value]) -> Option<Value> {
+    for object in objects {
+        let kind = object["kind"].as_str()?.to_lowercase();
+        let name = object["metadata"]["name"].as_str()?;
+        if path.ends_with(&format!("/namespaces/chat/{kind}s/{name}")) {
+            return Some(object.clone());
+        }
     }
     Some(match path {
         "/version" => json!({"major": "1", "minor": "37", "gitVersion": "v1.37.0"}),
@@ -238,7 +241,7 @@ fn api_response(path: &str, kinds: &Kinds, object: &Value) -> Option<Value> {
     })
 }
 
-fn serve(mut stream: TcpStream, kinds: &Kinds, object: &Value) -> io::Result<()> {
+fn serve(mut stream: TcpStream, kinds: &Kinds, objects: &[Value]) -> io::Result<()> {
     let mut lines = BufReader::new(&stream).lines();
     let first = lines.next().unwrap_or_else(|| Ok(String::new()))?;
     while lines
@@ -248,7 +251,7 @@ fn serve(mut stream: TcpStream, kinds: &Kinds, object: &Value) -> io::Result<()>
     {}
     let target = first.split(' ').nth(1).unwrap_or_default();
     let path = target.split('?').next().unwrap_or_default();
-    let (status, body) = match api_response(path, kinds, object) {
+    let (status, body) = match api_response(path, kinds, objects) {
         Some(body) => ("200 OK", body),
         None => (
             "404 Not Found",
@@ -261,9 +264,11 @@ fn serve(mut stream: TcpStream, kinds: &Kinds, object: &Value) -> io::Result<()>
     )
 }
 
-/// Renders the chart with `--set values`, against a fake cluster that already contains `object`.
-fn render_upgrade(mut object: Value, values: &str) -> Option<Output> {
-    let mut kinds = Kinds::from([("v1".to_owned(), BTreeSet::from(["Secret".to_owned()]))]);
+/// Renders the chart with `--set values`, against a fake cluster that already contains `object`
+/// and `pods`.
+fn render_upgrade(mut object: Value, pods: Vec<Value>, values: &str) -> Option<Output> {
+    let core = BTreeSet::from(["Secret", "Pod"].map(str::to_owned));
+    let mut kinds = Kinds::from([("v1".to_owned(), core)]);
     for object in Objects::parse(&read(PLAIN)).0 {
         let version = kinds.entry(text(&object["apiVersion"]).to_owned());
         version
@@ -278,11 +283,12 @@ fn render_upgrade(mut object: Value, values: &str) -> Option<Output> {
             "meta.helm.sh/release-namespace": "chat",
         },
     });
+    let objects = [vec![object], pods].concat();
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     thread::spawn(move || {
         for stream in listener.incoming() {
-            let _ = serve(stream.unwrap(), &kinds, &object);
+            let _ = serve(stream.unwrap(), &kinds, &objects);
         }
     });
     let dry_run = ["--dry-run=server", "--disable-openapi-validation"];
@@ -306,13 +312,95 @@ fn a_scale_down_that_could_lose_the_quorum_is_rejected() {
     ] {
         let spec = json!({"replicas": current});
         let set = json!({"apiVersion": "apps/v1", "kind": "StatefulSet", "spec": spec});
-        let Some(output) = render_upgrade(set, values) else {
+        let Some(output) = render_upgrade(set, Vec::new(), values) else {
             return;
         };
         let error = String::from_utf8_lossy(&output.stderr);
         let context = format!("from {current} to {values}: {error}");
         assert_eq!(output.status.success(), advice.is_none(), "{context}");
         assert!(error.contains(advice.unwrap_or_default()), "{context}");
+    }
+}
+
+/// Returns a pod that is `ready`, `unready` or `terminating`, or `None` if it is `missing`.
+fn pod(ordinal: usize, state: &str) -> Option<Value> {
+    let mut metadata = json!({"name": format!("ringpost-{ordinal}")});
+    if state == "terminating" {
+        metadata["deletionTimestamp"] = json!("2027-01-01T00:00:00Z");
+    }
+    let ready = if state == "unready" { "False" } else { "True" };
+    let status = json!({"conditions": [
+        {"type": "PodScheduled", "status": "True"},
+        {"type": "Ready", "status": ready},
+    ]});
+    (state != "missing")
+        .then(|| json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "status": status}))
+}
+
+#[test]
+fn an_upgrade_that_could_take_a_second_node_down_is_rejected() {
+    for (states, values, down) in [
+        ("ready ready ready", "nodes=3", None),
+        ("unready ready ready", "nodes=3", Some(0)),
+        ("ready missing ready", "nodes=3", Some(1)),
+        ("ready terminating ready", "nodes=3", Some(1)),
+        // These are replaced first.
+        ("ready ready unready", "nodes=3", None),
+        ("ready unready unready", "nodes=3", None),
+        ("unready ready ready", "skipReadinessCheck=true", None),
+    ] {
+        let set = json!({"apiVersion": "apps/v1", "kind": "StatefulSet", "spec": {"replicas": 3}});
+        let pods = states.split(' ').enumerate();
+        let pods = pods.filter_map(|(ordinal, state)| pod(ordinal, state));
+        let Some(output) = render_upgrade(set, pods.collect(), values) else {
+            return;
+        };
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.success(), down.is_none(), "{states}: {error}");
+        if let Some(ordinal) = down {
+            let reason = format!("ringpost-{ordinal} is not ready");
+            assert!(error.contains(&reason), "{states}: {error}");
+        }
+    }
+}
+
+#[test]
+fn http_routes_send_the_same_paths_to_the_same_services_as_the_ingress() {
+    for routing in ["path-per-node", "one-address"] {
+        let objects_with = |more: &str| {
+            let values = format!("ingress: {{host: ws.example.com, routing: {routing}{more}}}");
+            Some(Objects::parse(&rendered(&values, &[])?))
+        };
+        let Some(with_ingress) = objects_with("") else {
+            return;
+        };
+        let ingress = with_ingress.object("Ingress", "ringpost");
+        let paths = ingress["spec"]["rules"][0]["http"]["paths"].as_sequence();
+        let expected = paths.unwrap().iter().map(|path| {
+            let is_exact = path["pathType"] == "Exact";
+            let service = text(&path["backend"]["service"]["name"]);
+            (text(&path["path"]), is_exact, service)
+        });
+
+        let objects = objects_with(", gateway: {name: public}").unwrap();
+        assert!(objects.0.iter().all(|object| object["kind"] != "Ingress"));
+        let mut routed = BTreeSet::new();
+        for route in objects.0.iter().filter(|it| it["kind"] == "HTTPRoute") {
+            let spec = &route["spec"];
+            assert_eq!(spec["parentRefs"][0]["name"], "public");
+            assert_eq!(spec["hostnames"][0], "ws.example.com");
+            let rule = &spec["rules"][0];
+            let backend = &rule["backendRefs"][0];
+            let service = text(&backend["name"]);
+            let ports = &objects.object("Service", service)["spec"]["ports"];
+            assert_eq!(ports[0]["port"], backend["port"], "{service}");
+            for matched in rule["matches"].as_sequence().unwrap() {
+                let path = &matched["path"];
+                routed.insert((text(&path["value"]), path["type"] == "Exact", service));
+            }
+        }
+        assert!(routed.contains(&("/ws", true, "ringpost")), "{routed:?}");
+        assert_eq!(routed, expected.collect(), "{routing}");
     }
 }
 
@@ -332,7 +420,7 @@ fn changing_the_node_count_restarts_no_pod() {
 #[test]
 fn an_upgrade_keeps_existing_secrets() {
     let secret = json!({"apiVersion": "v1", "kind": "Secret", "data": {"cluster": "b2xk"}});
-    let Some(output) = render_upgrade(secret, "nodes=3") else {
+    let Some(output) = render_upgrade(secret, Vec::new(), "nodes=3") else {
         return;
     };
     assert!(output.status.success(), "{output:?}");
