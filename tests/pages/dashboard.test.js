@@ -211,13 +211,12 @@ describe("the dashboard", { skip: withoutBrowser }, () => {
       await cluster.nodes[1].admin(`/v1/rooms/${encodeURIComponent(room)}/members/${encodeURIComponent(user)}`, { method: "PUT" });
       await visit();
       await page.find("room", room);
-      // Starting the tail clears the checkbox.
-      await page.shows("#tail-status", "listening");
+      // The checkbox moves when the room's summary appears above it.
+      await page.shows(`${named("Members")} a`, [user]);
       await page.click("#bodies");
       await page.shows("#tail-status", "listening");
       await page.send('["<img src=x>",12345678901234567890]');
       await page.shows("#tail code", '["<img src=x>",12345678901234567890]');
-      await page.shows(`${named("Members")} a`, [user]);
       assert.deepEqual(await page.texts("main img, main i"), []);
       await page.click(`${named("Users present")} a`);
       await page.shows(`${named("Conversations")} a`, [room, "dashboard"]);

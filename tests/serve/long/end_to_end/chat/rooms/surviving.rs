@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use ringpost_testkit::{Client, Cluster, Signal, TIMEOUT, scaled, wait_until};
+use serde_json::Value;
 
 use super::reconnecting_client::ReconnectingClients;
 use super::{assert_no_message, join, message, present, send, session_at};
@@ -81,23 +82,27 @@ fn users_on_a_killed_node_leave_the_room_whichever_node_owned_it() {
         }
         cluster.nodes[1].signal(Signal::Kill);
         let killed = Instant::now();
+        // During a failure, an event may be duplicated.
+        let gone = BTreeSet::from(["ann", "cyd"].map(str::to_owned));
+        let user_of = |event: Value| event["user"].as_str().expect("a user").to_owned();
         for watcher in &mut watchers {
-            let mut left: Vec<_> = (0..2)
-                .map(|_| {
-                    let event = watcher.find(2 * TIMEOUT, |m| m["type"] == "left");
-                    let event = event.unwrap_or_else(|| panic!("{room}: no `left` event"));
-                    event["user"].as_str().expect("a user").to_owned()
-                })
-                .collect();
-            left.sort();
-            assert_eq!(left, ["ann", "cyd"]);
+            let mut left = BTreeSet::new();
+            while left.len() < gone.len() {
+                let event = watcher.find(2 * TIMEOUT, |m| m["type"] == "left");
+                let event = event.unwrap_or_else(|| panic!("{room}: no `left` event"));
+                left.insert(user_of(event));
+            }
+            assert_eq!(left, gone);
         }
         let after = killed.elapsed();
         assert!(after < scaled(LEAVE_TIMEOUT), "{after:?}");
         for watcher in &mut watchers {
             assert_eq!(present(watcher, &room), ["bob", "dan", "w0", "w2"]);
-            let event = watcher.find(Duration::from_millis(1), |m| m["type"] == "left");
-            assert_eq!(event, None);
+            while let Some(event) = watcher.find(Duration::from_millis(1), |m| m["type"] == "left")
+            {
+                let user = user_of(event);
+                assert!(gone.contains(&user), "{user} has not left");
+            }
         }
         send(&mut watchers[0], &room, "after");
         for client in [&mut watchers[1]].into_iter().chain(&mut members[3..]) {
