@@ -29,7 +29,7 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry \
 FROM scratch
 LABEL org.opencontainers.image.title="Ringpost" \
       org.opencontainers.image.description="A consistent-hash-ring WebSocket cluster with no broker" \
-      org.opencontainers.image.version="0.6.0" \
+      org.opencontainers.image.version="0.7.0" \
       org.opencontainers.image.licenses="MIT OR Apache-2.0"
 COPY --from=build /ringpost /usr/local/bin/ringpost
 # Verifies webhooks, key sets and PostgreSQL servers that have publicly trusted certificates.

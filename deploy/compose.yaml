@@ -4,7 +4,7 @@
 name: ringpost
 
 x-node: &node
-  image: ringpost:0.6.0
+  image: ringpost:0.7.0
   # n1 builds the image locally. Never pull it: a registry image with this name is not ours.
   pull_policy: never
   restart: unless-stopped
@@ -50,7 +50,7 @@ x-settings: &settings
 
 # Jobs run only on demand: docker compose -f deploy/compose.yaml run --rm backup
 x-job: &job
-  image: ringpost:0.6.0
+  image: ringpost:0.7.0
   pull_policy: never
   profiles: [jobs]
   read_only: true

@@ -206,7 +206,7 @@ spec:
               app.kubernetes.io/instance: ringpost
       containers:
         - name: ringpost
-          image: registry.example/ringpost:0.6.0
+          image: registry.example/ringpost:0.7.0
           args: ["serve", "--config", "/etc/ringpost/config/ringpost.toml"]
           env:
             - name: POD_NAME

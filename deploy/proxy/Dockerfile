@@ -6,8 +6,8 @@ ARG APP_IMAGE=registry.example/my-server:1
 FROM ${APP_IMAGE}
 
 # The binary is static, so it runs in any Linux image.
-COPY --from=registry.example/ringpost:0.6.0 /usr/local/bin/ringpost /usr/local/bin/ringpost
-COPY --from=registry.example/ringpost:0.6.0 /usr/share/doc/ringpost /usr/share/doc/ringpost
+COPY --from=registry.example/ringpost:0.7.0 /usr/local/bin/ringpost /usr/local/bin/ringpost
+COPY --from=registry.example/ringpost:0.7.0 /usr/share/doc/ringpost /usr/share/doc/ringpost
 # `[::]` accepts both IPv4 and IPv6. Without API keys, the admin port serves only probes and metrics
 # to other machines.
 ENV RINGPOST_LISTEN=[::]:7001 \
