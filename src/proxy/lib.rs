@@ -12,7 +12,7 @@
 //! Heartbeats tell a node which nodes have a healthy app, and the ring of those nodes gives each key an
 //! *owner*. The owner takes a key that is not in use, and is then its *holder*. When the ring
 //! changes, the key stays until its holder releases it, so the old instance has finished before the
-//! new one starts. `docs/reference/proxy.md` has the complete rules.
+//! new one starts. `docs/internals/proxy.md` specifies the protocols.
 //!
 //! # Reading order
 //!
