@@ -17,12 +17,11 @@ const failed = (code, more) => ({ status: "failed", error: { code, message: "no"
 
 /**
  * Returns an `intercept` hook that rejects the first message with `body` as a node does, and
- * forwards everything else. With `isOld`, it rejects `ordered`, like a node of 0.6.0.
+ * forwards everything else.
  */
-function rejectOnce(body, code, isOld = false) {
+function rejectOnce(body, code) {
   let isArmed = true;
   return async ({ json, url }, forward) => {
-    if (isOld && url.search) return Response.json(failed("bad_request", { retry: false }), { status: 400 });
     const index = isArmed ? json.findIndex((message) => message.body === body) : -1;
     if (index < 0) return forward();
     isArmed = false;
@@ -179,13 +178,13 @@ describe("the backend client", { skip: withoutCluster }, () => {
     assert.ok(receipts.every(({ status }) => status === "accepted"));
   });
 
-  for (const [rejected, isOld, requests] of [[undefined, false, 1], [0, false, 2], [2, false, 2], [2, true, 7]]) {
-    const name = `retrying ${rejected ?? "nothing"}${isOld ? " on an older node" : ""}`;
+  for (const [rejected, requests] of [[undefined, 1], [0, 2], [2, 2]]) {
+    const name = `retrying ${rejected ?? "nothing"}`;
     it(`preserves per-recipient order in a multi-sender batch, ${name}`, async () => {
       const rooms = ["a", "b"].map((room) => `${name}: ${room}`);
       const senders = ["carol", "carol", "agent", "carol", "agent"];
       const list = rooms.flatMap((room) => senders.map((from, body) => message(room, body, { from })));
-      const backend = backendWith({ intercept: rejectOnce(rejected, "rate_limited", isOld) });
+      const backend = backendWith({ intercept: rejectOnce(rejected, "rate_limited") });
       await backend.send(list);
       for (const room of rooms) assert.deepEqual(await bodiesIn(plain, room), numbers(5));
       assert.equal(backend.requests.length, requests);
@@ -194,14 +193,11 @@ describe("the backend client", { skip: withoutCluster }, () => {
 
   for (const [code, later, stored] of [["inbox_full", "inbox_full", [0]], ["too_large", "accepted", [0, 2, 3]]]) {
     it(`reports ${later} for the messages that follow a ${code} failure`, async () => {
-      for (const isOld of [false, true]) {
-        const room = `${code} ${isOld}`;
-        const list = [...numbers(4).map((body) => message(room, body)), ...[4, 5, 6].map((body) => message("free", body))];
-        const receipts = await backendWith({ intercept: rejectOnce(1, code, isOld) }).send(list);
-        const outcomes = receipts.map(({ status, error }) => error?.code ?? status);
-        assert.deepEqual(outcomes, ["accepted", code, later, later, "accepted", "accepted", "accepted"]);
-        assert.deepEqual(await bodiesIn(plain, room), stored);
-      }
+      const list = [...numbers(4).map((body) => message(code, body)), ...[4, 5, 6].map((body) => message("free", body))];
+      const receipts = await backendWith({ intercept: rejectOnce(1, code) }).send(list);
+      const outcomes = receipts.map(({ status, error }) => error?.code ?? status);
+      assert.deepEqual(outcomes, ["accepted", code, later, later, "accepted", "accepted", "accepted"]);
+      assert.deepEqual(await bodiesIn(plain, code), stored);
     });
   }
 

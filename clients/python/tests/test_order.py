@@ -17,18 +17,13 @@ def dialogue(room: str) -> list[Any]:
     return [{"from": sender, "to": {"room": room}, "body": body} for body, sender in enumerate(SENDERS)]
 
 
-def reject_once(proxy: Proxy, body: int | None, code: str, is_old: bool) -> None:
-    """Makes the proxy reject the first message with this body as a node does, and forward all others.
-
-    If it `is_old`, it rejects `ordered`, like a node of 0.6.0.
-    """
+def reject_once(proxy: Proxy, body: int | None, code: str) -> None:
+    """Makes the proxy reject the first message with this body as a node does, and forward all others."""
     rejected = [body]
 
     def fault(request: httpx.Request) -> httpx.Response:
         proxy.faults.append(fault)
         is_ordered = "ordered" in request.url.params
-        if is_old and is_ordered:
-            return httpx.Response(400, json={"error": {"code": "bad_request", "message": "", "retry": False}})
         messages = json.loads(request.content)
         first = next((index for index, message in enumerate(messages) if message["body"] in rejected), None)
         if first is None:
@@ -47,26 +42,23 @@ def reject_once(proxy: Proxy, body: int | None, code: str, is_old: bool) -> None
     proxy.faults.append(fault)
 
 
-@pytest.mark.parametrize(
-    ("retried", "is_old", "requests"), [(None, False, 1), (0, False, 2), (2, False, 2), (2, True, 7)]
-)
+@pytest.mark.parametrize(("retried", "requests"), [(None, 1), (0, 2), (2, 2)])
 def test_batch_with_several_senders_stays_in_order_per_recipient(
-    connect: Connect, proxy: Proxy, observer: Backend, room: str, retried: int | None, is_old: bool, requests: int
+    connect: Connect, proxy: Proxy, observer: Backend, room: str, retried: int | None, requests: int
 ) -> None:
-    reject_once(proxy, retried, "rate_limited", is_old)
+    reject_once(proxy, retried, "rate_limited")
     connect(proxy.url).send(dialogue(room) + dialogue(f"{room}-2"))
     assert bodies(observer, room) == bodies(observer, f"{room}-2") == [0, 1, 2, 3, 4]
     assert len(proxy.requests) == requests
 
 
-@pytest.mark.parametrize("is_old", [False, True])
 @pytest.mark.parametrize(
     ("code", "later", "stored"), [("inbox_full", "inbox_full", [0]), ("too_large", "accepted", [0, 2, 3, 4])]
 )
 def test_only_retryable_failures_hold_back_later_messages(
-    connect: Connect, proxy: Proxy, observer: Backend, room: str, code: str, later: str, stored: list[int], is_old: bool
+    connect: Connect, proxy: Proxy, observer: Backend, room: str, code: str, later: str, stored: list[int]
 ) -> None:
-    reject_once(proxy, 1, code, is_old)
+    reject_once(proxy, 1, code)
     receipts = connect(proxy.url).send(dialogue(room) + dialogue(f"{room}-2"))
     outcomes = [receipt["error"]["code"] if receipt["status"] == "failed" else "accepted" for receipt in receipts]
     assert outcomes == ["accepted", code] + [later] * 3 + ["accepted"] * 5

@@ -127,8 +127,6 @@ function recipientsOf(/** @type {{to: any}} */ { to }) {
 class Batch {
   #all;
   #traceparent;
-  /** Nodes up to 0.6.0 reject `ordered`, and then get one message per recipient at a time. */
-  #canOrder = true;
 
   /**
    * @param {Outgoing[]} all
@@ -157,7 +155,6 @@ class Batch {
         body: `[${due.map(({ json }) => json).join(",")}]`,
       });
     } catch (/** @type {any} */ error) {
-      if (isOrdered && error.code === "bad_request") return void (this.#canOrder = false);
       for (const message of due) message.fail(error);
       throw error;
     }
@@ -200,7 +197,7 @@ class Batch {
       if (full.has(recipient)) {
         const text = "not sent, because an earlier message to this recipient must be retried";
         message.fail(errorFromWire({ code: "inbox_full", message: text, retry: true }));
-      } else if (this.#canOrder || !recipients.has(recipient)) {
+      } else {
         bytes += message.bytes + 1;
         if (bytes > REQUEST_BYTES_MAX && due.length > 0) break;
         due.push(message);

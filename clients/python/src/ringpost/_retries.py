@@ -122,14 +122,10 @@ def expand(messages: Iterable[Mapping[str, Any]]) -> list[Outgoing]:
     return outgoing
 
 
-def next_batch(outgoing: list[Outgoing], can_order: bool) -> list[Outgoing]:
-    """Returns the messages for the next request: the first unsettled ones that fit.
-
-    Unless the node `can_order` them, it takes at most one per recipient. Given two, such a node
-    might reject the first and accept the second, and no retry could restore their order.
-    """
+def next_batch(outgoing: list[Outgoing]) -> list[Outgoing]:
+    """Returns the messages for the next request: the first unsettled ones that fit."""
     batch: list[Outgoing] = []
-    recipients, full, size = set(), set(), 1
+    full, size = set(), 1
     for entry in outgoing:
         if entry.is_settled:
             if isinstance(entry.result, RingpostError) and entry.result.code == "inbox_full":
@@ -137,10 +133,9 @@ def next_batch(outgoing: list[Outgoing], can_order: bool) -> list[Outgoing]:
         elif entry.recipient in full:
             # The caller may retry the earlier message, so this one must not overtake it.
             entry.fail(RingpostError("inbox_full", HELD_BACK, retry=True))
-        elif can_order or entry.recipient not in recipients:
+        else:
             size += len(entry.json) + 1
             if size > REQUEST_BYTES_MAX and batch:
                 break
             batch.append(entry)
-            recipients.add(entry.recipient)
     return batch

@@ -74,8 +74,8 @@ class Nodes:
 
         The timeout restarts whenever a receipt settles a message.
         """
-        deadline, has_receipts, can_order = Deadline(timeout_s), False, True
-        while batch := next_batch(outgoing, can_order):
+        deadline, has_receipts = Deadline(timeout_s), False
+        while batch := next_batch(outgoing):
             is_ordered = len({entry.recipient for entry in batch}) < len(batch)
             content = b"[" + b",".join(entry.json for entry in batch) + b"]"
             call = Call("POST", "/v1/send", {"ordered": is_ordered or None}, {"traceparent": traceparent}, content)
@@ -89,10 +89,6 @@ class Nodes:
                 if any(entry.is_settled for entry in batch):
                     deadline = Deadline(timeout_s)
             except RingpostError as error:
-                # Nodes up to 0.6.0 reject `ordered`.
-                if is_ordered and error.code == "bad_request":
-                    can_order = False
-                    continue
                 for entry in batch:
                     entry.fail(copy.copy(error))
                 if not error.retry:
