@@ -30,7 +30,6 @@ impl Transport {
     pub fn tls(ca_file: &Path) -> Result<Self, Error> {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(ca_file)?)?;
-        #[expect(deprecated, reason = "Ringpost uses the same provider")]
         let config = ClientConfig::builder_with_provider(aws_lc_rs::default_provider().into())
             .with_safe_default_protocol_versions()?
             .with_root_certificates(roots)
