@@ -35,6 +35,7 @@ enum Fault {
 }
 
 #[test]
+#[ignore = "takes over 15 s; `.ci/run` runs it"]
 fn a_planned_change_loses_no_update_and_fails_no_request() {
     let rng = Rng::from_env();
     let delay = format!("--handoff-delay={}ms", scaled(SECOND).as_millis());
@@ -147,6 +148,7 @@ fn any_holder(proxies: &Proxies, rng: &Rng) -> usize {
 }
 
 #[test]
+#[ignore = "takes over 15 s; `.ci/run` runs it"]
 fn no_key_stays_split_and_no_request_is_delivered_twice() {
     let rng = Rng::from_env();
     // Rebalancing would reunite a key that the nodes never found to be split.

@@ -25,6 +25,7 @@ const PATIENCE: Duration = Duration::from_secs(12);
 
 /// Each case has a cluster of its own. They run together, because they all wait for 10 s.
 #[test]
+#[ignore = "takes over 15 s; `.ci/run` runs it"]
 fn a_node_serves_only_once_it_cannot_split_a_ring() {
     let cases: [(usize, Case); 8] = [
         (1, a_node_that_is_no_seed_never_starts_a_ring),

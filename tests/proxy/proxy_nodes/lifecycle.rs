@@ -13,6 +13,7 @@ use crate::proxies::{
 use crate::wire::{EVENTS, OK, SWITCH, UPGRADE, Wire};
 
 #[test]
+#[ignore = "takes over 15 s; `.ci/run` runs it"]
 fn health_decides_who_gets_new_keys_and_only_a_refusing_app_loses_its_own() {
     let [recovering, failing, refusing, unused] = [0, 1, 2, 3];
     let mut proxies = Proxies::reserve(4, &["--health-path=/health", DELAY_FLAG]).started();

@@ -34,7 +34,8 @@ pub fn run_isolated(test: &str, cases: &[fn()]) {
         // The shell stays, because PID 1 has to reap orphans.
         let mut command = isolated(r#""$@"; exit"#);
         command.arg(env::current_exe().expect("it has a path"));
-        command.args(["--exact", test]).env(CASE, index.to_string());
+        command.args(["--exact", test, "--include-ignored"]);
+        command.env(CASE, index.to_string());
         let output = command.output().expect("it ran before");
         let printed = [output.stdout, output.stderr].concat();
         let printed = String::from_utf8_lossy(&printed);

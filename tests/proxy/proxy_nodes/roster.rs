@@ -101,6 +101,7 @@ fn assert_survives(cut: fn(&Machines, usize), heal: fn(&Machines, usize)) {
 }
 
 #[test]
+#[ignore = "takes over 15 s; `.ci/run` runs it"]
 fn the_rooms_of_a_silent_machine_move_only_if_a_majority_or_the_operator_says_so() {
     let test =
         "roster::the_rooms_of_a_silent_machine_move_only_if_a_majority_or_the_operator_says_so";
@@ -221,6 +222,7 @@ fn a_seed_that_is_cut_off_blocks_a_start() {
 }
 
 #[test]
+#[ignore = "takes over 15 s; `.ci/run` runs it"]
 fn a_node_that_is_paused_or_killed_leaves_no_second_copy() {
     let pods = Pods::reserve(3, &FLAGS);
     let paused = Proxies::reserve(3, &FLAGS);

@@ -146,6 +146,7 @@ fn each_releases_backup_can_be_restored() {
 }
 
 #[test]
+#[ignore = "takes over 15 s; `.ci/run` runs it"]
 fn each_releases_backups_can_be_restored_into_an_archive() {
     let from_memory = |release: &str| (release.to_owned(), "backup", "answers.json");
     let mut backups = Vec::from(EARLY_VERSIONS.map(from_memory));
@@ -179,6 +180,7 @@ fn each_releases_export_can_be_imported_unedited() {
 }
 
 #[test]
+#[ignore = "takes over 15 s; `.ci/run` runs it"]
 fn conversations_and_unread_messages_are_still_there_after_ten_years() {
     for release in releases() {
         for (fixture, answers) in [

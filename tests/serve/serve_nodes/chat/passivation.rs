@@ -349,6 +349,7 @@ fn editing_a_message_that_only_the_archive_has_does_not_keep_its_room_active() {
 }
 
 #[test]
+#[ignore = "takes over 15 s; `.ci/run` runs it"]
 fn a_short_history_has_one_answer_wherever_its_data_is() {
     answers::check(Database::Sqlite, 1, 2);
 }

@@ -257,6 +257,7 @@ fn a_backup_keeps_every_read_receipt() {
 }
 
 #[test]
+#[ignore = "takes over 15 s; `.ci/run` runs it"]
 fn a_backup_and_an_export_keep_the_receipts_of_messages_that_have_left_memory() {
     let short = ["--passivate-after=200ms", "--max-conversation-messages=100"];
     let old = with_archive(&short);
