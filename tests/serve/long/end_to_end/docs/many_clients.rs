@@ -240,7 +240,9 @@ impl ManyClients {
             let has_arrived =
                 |user: usize, sent| logs[(user + 1) % size].received.len() as u64 >= sent;
             let mut users = logs.iter().enumerate();
-            users.all(|(user, log)| log.sent.is_some_and(|sent| has_arrived(user, sent)))
+            // A node may close a connection at any time while it rebalances.
+            logs.iter().all(|log| log.node.is_some())
+                && users.all(|(user, log)| log.sent.is_some_and(|sent| has_arrived(user, sent)))
         });
         let (logs, intruder) = self.logs();
         let mut faults = Vec::new();
