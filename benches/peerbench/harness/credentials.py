@@ -29,7 +29,7 @@ def issue_certificate(folder, addresses):
     ca += ["-addext", "basicConstraints=critical,CA:TRUE", "-addext", "keyUsage=keyCertSign"]
     node = ["-subj", "/CN=peerbench", "-keyout", issued.key_file, "-out", issued.cert_file]
     node += ["-CA", issued.ca_file, "-CAkey", ca_key_file]
-    node += ["-addext", f"subjectAltName={','.join(f'IP:{address.host}' for address in addresses)}"]
+    node += ["-addext", f"subjectAltName=DNS:peerbench,{','.join(f'IP:{address.host}' for address in addresses)}"]
     for arguments in (ca, node):
         result = subprocess.run(request + arguments, capture_output=True, text=True, check=False)
         if result.returncode:

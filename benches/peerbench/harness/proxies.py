@@ -204,7 +204,9 @@ class HAProxy:
         if tls:
             issued = issue_certificate(cluster.folder, cluster.nodes)
             bundle = cluster.write("bundle.pem", issued.cert_file.read_text() + issued.key_file.read_text())
-            self.bind_flags = self.server_flags = f"ssl crt {bundle} ca-file {issued.ca_file} verify required"
+            self.bind_flags = f"ssl crt {bundle} ca-file {issued.ca_file} verify required"
+            # By default, HAProxy 3.5 sends the Host header as SNI, and expects that name in the certificate.
+            self.server_flags = f"{self.bind_flags} sni str(peerbench)"
         self.entry = None
 
     def start_node(self, address, app):
