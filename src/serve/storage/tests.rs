@@ -54,6 +54,8 @@ fn send(node: &Arc<Router>, id: &str) -> oneshot::Receiver<BackendReceipt> {
 #[tokio::test]
 async fn rejects_messages_only_while_the_disk_is_stalled() {
     let mut config = Config::new(NodeId::new("n1").unwrap());
+    // By default, a waiting message times out just as the stall is detected.
+    config.limits.request_timeout = 4 * SLOW_WRITE_TIMEOUT;
     let directory = TempDir::new();
     config.data_dir = Some(directory.0.clone());
     let (node, journal_writer) = open(new_router(&config), &config).unwrap();
