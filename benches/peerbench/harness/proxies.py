@@ -155,7 +155,9 @@ class Nginx:
             tuning += NGINX_MUTUAL_TLS.format(*self.certificate)
         if self.large:
             tuning += NGINX_BUFFERS.format(LARGE_BUFFER_BYTES)
+        # As root, nginx would give its worker to the group `nobody`, which Debian lacks.
         config = f"""
+            {"user root;" if os.geteuid() == 0 else ""}
             daemon off;
             pid {address}.pid;
             worker_processes 1;
