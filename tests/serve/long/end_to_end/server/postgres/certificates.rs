@@ -24,6 +24,12 @@ const FUNCTIONS: &str = r#"
     root() { issue $1 "$2" -signkey $1.key; }
     sign() { issue $1 "$3" -CA $2.crt -CAkey $2.key; cat $2.crt >> $1.crt; }
     server() { CN=db.example sign db "$@"; }
+    # Recent versions of OpenSSL reject a negative lifetime.
+    expired() {
+        DAYS=0 "$@"
+        local end=$(date +%s)
+        until (($(date +%s) > end)); do sleep 0.1; done
+    }
     CA=basicConstraints=critical,CA:TRUE SAN=subjectAltName ONLY=nameConstraints=critical,permitted
     root ca $CA
 "#;
@@ -54,8 +60,8 @@ const CASES: &[(&str, Verdicts)] = &[
     ("server ca $SAN=DNS:other.example", MISNAMED),
     ("CN=project:instance sign db ca", MISNAMED),
     ("server ca; root ca $CA", INVALID),
-    ("DAYS=-1 server ca", INVALID),
-    ("DAYS=-1 root ca $CA; server ca", INVALID),
+    ("expired server ca", INVALID),
+    ("expired root ca $CA; server ca", INVALID),
     ("sign middle ca; server middle", INVALID),
     (
         "sign middle ca basicConstraints=CA:FALSE; server middle",
