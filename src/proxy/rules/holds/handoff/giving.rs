@@ -28,6 +28,8 @@ pub struct Move {
     offer: u64,
     /// When the key stopped admitting requests.
     closed_at: Duration,
+    /// When a `DELETE` first failed to reach the app.
+    unsent_at: Option<Duration>,
     /// Whether the app has failed to take the state back.
     is_stranded: bool,
 }
@@ -158,6 +160,7 @@ impl Holds {
                 due_at: Some(now),
                 offer: 0,
                 closed_at: now,
+                unsent_at: None,
                 is_stranded: false,
             };
             if owner == me {
@@ -389,7 +392,7 @@ impl Holds {
                 }
             }),
             // A stop's first calls can overflow the app's listen backlog.
-            AppReply::Unsent(_) if now < it.closed_at + SKIP_AFTER => {
+            AppReply::Unsent(_) if now < *it.unsent_at.get_or_insert(now) + SKIP_AFTER => {
                 it.due_at = Some(now + RETRY_DELAY);
                 Some(Stage::Deleting { is_duplicate })
             }

@@ -282,3 +282,16 @@ fn a_stop_repeats_the_calls_that_no_app_has_seen() {
     pair.run(1);
     assert_eq!(pair.nodes.each_ref().map(Holds::count), [0, 1]);
 }
+
+#[test]
+fn a_key_that_was_slow_to_close_has_as_long_to_reach_its_app() {
+    let (mut pair, key) = (Pair::new(), keys_of(0).next().unwrap());
+    pair.open(key);
+    pair.delete = AppReply::Unsent("the backlog is full".into());
+    pair.stop();
+    assert!(pair.run(6).is_empty());
+    pair.close(key);
+    assert!(pair.run(4).len() > 1);
+    pair.delete = state(10);
+    assert_eq!(pair.run(1), ["DELETE 0", "PUT 1"]);
+}
