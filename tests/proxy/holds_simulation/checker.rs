@@ -7,7 +7,7 @@ use ringpost_proxy::rules::holds::Kind;
 
 use crate::clients::{self, ROOMS, Request, Room};
 use crate::settings::Mode;
-use crate::world::{Host, World, ms};
+use crate::world::{Host, Pid, World, ms};
 
 #[derive(Default)]
 pub struct Checker {
@@ -22,6 +22,9 @@ pub struct Checker {
     pub may_lose: BTreeSet<Host>,
     /// Each room's latest state, and whether that may have been lost since.
     states: BTreeMap<Room, (u64, bool)>,
+    /// The rooms that have started afresh between a node's goodbye and its exit. That exit must
+    /// account for their states.
+    unexplained: BTreeSet<Room>,
 }
 
 /// A request has found all of its room's state.
@@ -29,7 +32,11 @@ pub fn on_state(world: &mut World, room: Room, state: u64) {
     let before = world.checker.states.insert(room, (state, false));
     let (latest, may_be_lost) = before.unwrap_or_default();
     if world.settings.mode == Mode::Cooperating && state != latest + 1 {
-        assert!(may_be_lost, "room {room} went from {latest} to {state}");
+        if !may_be_lost {
+            let has_leavers = leavers(world).next().is_some();
+            assert!(has_leavers, "room {room} went from {latest} to {state}");
+            world.checker.unexplained.insert(room);
+        }
         *world.counts.entry("lost state").or_default() += 1;
     }
 }
@@ -41,8 +48,24 @@ pub fn on_loss(world: &mut World, host: Host, room: Room) {
             world.checker.may_lose.contains(&host),
             "n{host} has lost room {room}"
         );
-        world.checker.states.entry(room).or_default().1 = true;
+        if !world.checker.unexplained.remove(&room) {
+            world.checker.states.entry(room).or_default().1 = true;
+        }
     }
+}
+
+/// A node has exited, and all of its states have been accounted for.
+pub fn on_exit(world: &World, pid: Pid) {
+    let rooms = &world.checker.unexplained;
+    if leavers(world).all(|it| it == pid) {
+        assert!(rooms.is_empty(), "no exit has lost rooms {rooms:?}");
+    }
+}
+
+/// Returns the nodes that have said goodbye, and are still running.
+fn leavers(world: &World) -> impl Iterator<Item = Pid> {
+    let nodes = world.machines.iter().filter_map(|it| it.node);
+    nodes.filter(|it| world.nodes[*it].is_leaving())
 }
 
 /// No key is on two running apps. `--stateless` promises that only without faults.

@@ -128,6 +128,7 @@ pub fn on_exit(world: &mut World, pid: Pid) {
     for (name, _) in world.nodes[pid].holder.holds.take_states() {
         checker::on_loss(world, world.nodes[pid].host, number(&name));
     }
+    checker::on_exit(world, pid);
 }
 
 /// Accounts for the states that an app has when it ends.

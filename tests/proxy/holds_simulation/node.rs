@@ -56,6 +56,10 @@ impl Node {
         self.roster.lease_end().map(|end| self.origin + end)
     }
 
+    pub fn is_leaving(&self) -> bool {
+        self.exit.left_at.is_some()
+    }
+
     pub fn is_ready(&self) -> bool {
         let me = &self.holder.holds.view().me.profile;
         self.lifecycle.phase() == Phase::Serving && me.has_joined() && me.app != AppState::Starting
