@@ -1,7 +1,7 @@
 //! A JSON value that is kept as the text that its author wrote.
 //!
 //! Use these types instead of `serde_json`'s `RawValue`, which rejects any object whose first key is
-//! [`MARKER`]. Users choose their keys, and what has been stored must stay readable. They ask
+//! `MARKER`. Users choose their keys, and what has been stored must stay readable. They ask
 //! `serde_json` for a value's text as `RawValue` does, but do not scan that text a second time.
 
 use std::fmt;
