@@ -40,9 +40,6 @@ pub enum Exemption {
     /// A client receives `recovered:false` because the stream dropped messages after its position,
     /// due to limits, memory pressure or a removal.
     GapAfterDrop,
-    /// A client receives `recovered:false` because its inbox has a new owner, which cannot verify the
-    /// position of a message that has been removed.
-    GapAtRemovedMessage,
     /// A client is notified of a gap because it joined an unavailable room without a position, and
     /// starts wherever the room resumes.
     JoinedWhileUnavailable,

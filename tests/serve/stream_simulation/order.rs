@@ -52,13 +52,6 @@ impl World {
         order.is_some_and(|order| order.offsets.contains_key(&number))
     }
 
-    /// Returns the message that readers have received at a position.
-    fn message_at(&self, stream: Target, at: Position) -> Option<usize> {
-        let losses = self.losses_until(stream, at.epoch);
-        let order = self.orders.get(&(stream, losses))?;
-        order.messages.get(&at.offset).copied()
-    }
-
     /// Checks that a reader at position `last` may receive a message at `next` without being
     /// notified of a gap.
     pub fn check_step(
@@ -88,14 +81,7 @@ impl World {
         value: &Value,
     ) {
         if !recovered {
-            let is_unverifiable = matches!(stream, Target::User(_))
-                && next.epoch != since.epoch
-                && self
-                    .message_at(stream, since)
-                    .is_some_and(|number| self.is_in_removal_scope(number));
-            if !self.may_have_gap(stream, since)
-                && !self.exempt(Exemption::GapAtRemovedMessage, is_unverifiable)
-            {
+            if !self.may_have_gap(stream, since) {
                 self.fail_connection(
                     id,
                     &format!("an unjustified recovered:false for {since:?}"),

@@ -228,12 +228,6 @@ impl World {
         scopes.any(|scope| !matches!(scope, Scope::AllIn(other) if other != stream))
     }
 
-    /// Returns whether any removal so far may have included a message.
-    pub fn is_in_removal_scope(&self, number: usize) -> bool {
-        let message = &self.ledger.messages[number];
-        self.removals.iter().any(|it| it.scope.covers(message))
-    }
-
     /// Returns the removals of everything that a user has sent. A removal whose tombstone may have
     /// been lost counts as unconfirmed.
     pub fn erasures_of_sent(&self, user: usize) -> Vec<Span> {
