@@ -7,7 +7,8 @@
 //!
 //! - The owner remembers how far it has sent each inbox, and honors positions up to there.
 //! - It does not know what earlier owners have sent, so it honors a position from an earlier epoch
-//!   if that is exactly the position of one of the inbox's messages or changes.
+//!   if that is exactly the position of one of the inbox's messages or changes, or of the last one
+//!   that the inbox has dropped. Any earlier dropped one is before a gap anyway.
 
 use ringpost_common::error::Outcome;
 use ringpost_common::id::StreamKey;
@@ -31,7 +32,11 @@ pub(super) fn received_through(view: View<'_>, inbox: &Stream, at: Position) -> 
     let known = inbox.read.max(inbox.sent.get());
     let next = |after| inbox.events_after(after).next().map(|(offset, _)| offset);
     let skips_nothing = next(known).is_none_or(|unsent| unsent > at.offset);
-    if skips_nothing || at.epoch != view.epoch() && next(at.offset - 1) == Some(at.offset) {
+    let is_exact = || {
+        next(at.offset - 1) == Some(at.offset)
+            || inbox.has_dropped && inbox.low_watermark == at.offset
+    };
+    if skips_nothing || at.epoch != view.epoch() && is_exact() {
         at.offset
     } else {
         known

@@ -65,3 +65,28 @@ fn a_position_stays_valid_across_restarts_without_acknowledgments() {
         node.call_admin("GET", "/v1/users/bob", "")["inbox"]["waiting"] == 0
     });
 }
+
+#[test]
+fn a_new_owner_honors_the_position_of_a_removed_message() {
+    let mut cluster = Cluster::reserve(1).with_disks("always").started();
+    let node = &cluster.nodes[0];
+    post(node, "1");
+    let spam = json!({"from": "eve", "to": {"user": "bob"}, "id": "spam", "body": 1});
+    node.call_admin("POST", "/v1/send", &spam.to_string());
+    let (mut bob, _) = Client::welcomed(&node.url("bob"));
+    let at = Position::of(&bob.expect_messages(&["1", "spam"])[1]);
+    bob.close();
+    node.call_admin("DELETE", "/v1/users/eve/sent", "");
+    wait_until(scaled(TIMEOUT), "the spam is removed", || {
+        node.call_admin("GET", "/v1/users/bob", "")["inbox"]["waiting"] == 1
+    });
+    cluster.drain(&[0], scaled(TIMEOUT));
+    cluster.start_in_order(&[0]);
+    cluster.wait_settled(scaled(TIMEOUT));
+    let node = &cluster.nodes[0];
+    post(node, "2");
+
+    let (mut bob, welcome) = resume(node, &at);
+    assert_eq!(welcome["recovered"], true);
+    bob.expect_messages(&["2"]);
+}
