@@ -11,10 +11,8 @@ use std::io::{self, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::thread::{self, JoinHandle};
-use std::time::Duration;
 
 use ringpost_testkit::raw_ws::{CLOSE, ClientFrame};
-use ringpost_testkit::wait::retry;
 use ringpost_testkit::{TIMEOUT, scaled, wait_until};
 
 use crate::rooms::Rooms;
@@ -61,10 +59,7 @@ impl App {
     }
 
     pub fn start(&mut self) {
-        // A child that another test is spawning can hold the previous listener until its `exec`.
-        let listener = retry(Duration::from_millis(10), TIMEOUT, || {
-            TcpListener::bind(self.address)
-        });
+        let listener = TcpListener::bind(self.address).expect("the port is free");
         self.state().is_stopped = false;
         let (name, state) = (self.name.clone(), Arc::clone(&self.state));
         self.acceptor = Some(thread::spawn(move || {
@@ -90,6 +85,11 @@ impl App {
         // Wakes the acceptor.
         let _ = TcpStream::connect(self.address);
         let _ = acceptor.join();
+        // A child that another test is spawning holds the listener until its `exec`. A connection
+        // would be accepted until then, and reset.
+        wait_until(scaled(TIMEOUT), "the port is closed", || {
+            TcpStream::connect(self.address).is_err()
+        });
     }
 
     /// Closes the port and all connections, like a crash.
