@@ -26,17 +26,21 @@ pub fn note_sent(stream: Option<&Stream>, offset: Offset) {
     }
 }
 
+/// Returns whether the inbox has a message or change in `(after, through]`.
+fn has_event_in(inbox: &Stream, after: Offset, through: Offset) -> bool {
+    let next = inbox.events_after(after).next();
+    next.is_some_and(|(offset, _)| offset <= through)
+}
+
 /// Returns the offset through which a client that presents `at` has received the inbox. It is lower
 /// than the position's only if the client cannot have received an unread message before that.
 pub(super) fn received_through(view: View<'_>, inbox: &Stream, at: Position) -> Offset {
     let known = inbox.read.max(inbox.sent.get());
-    let next = |after| inbox.events_after(after).next().map(|(offset, _)| offset);
-    let skips_nothing = next(known).is_none_or(|unsent| unsent > at.offset);
     let is_exact = || {
-        next(at.offset - 1) == Some(at.offset)
+        has_event_in(inbox, at.offset - 1, at.offset)
             || inbox.has_dropped && inbox.low_watermark == at.offset
     };
-    if skips_nothing || at.epoch != view.epoch() && is_exact() {
+    if !has_event_in(inbox, known, at.offset) || at.epoch != view.epoch() && is_exact() {
         at.offset
     } else {
         known
@@ -64,7 +68,7 @@ pub fn subscribe(
     if let Some(at) = from.position().filter(|_| !is_reader) {
         if received_through(view, inbox, view.resolve(key, at)) < at.offset {
             resumed = history::resume(view.replica, key, Resume::Unknown, view.committed, false);
-        } else if inbox.read_by(at.offset).next().is_some() {
+        } else if has_event_in(inbox, inbox.read, at.offset) {
             // The client keeps the position in its welcome, which the next owner must honor too.
             resumed.cursor = resumed.cursor.min(at.offset);
         }

@@ -21,6 +21,19 @@ fn resume(node: &Node, at: &Position) -> (Client, Value) {
     Client::welcomed(&(node.url("bob") + &at.query()))
 }
 
+fn wait_for_unread(node: &Node, count: usize) {
+    wait_until(scaled(TIMEOUT), &format!("{count} are unread"), || {
+        node.call_admin("GET", "/v1/users/bob", "")["inbox"]["waiting"] == count
+    });
+}
+
+/// Starts a new epoch, whose owner does not know what has been delivered.
+fn restart(cluster: &mut Cluster) {
+    cluster.drain(&[0], scaled(TIMEOUT));
+    cluster.start_in_order(&[0]);
+    cluster.wait_settled(scaled(TIMEOUT));
+}
+
 #[test]
 fn a_position_that_the_user_never_received_skips_nothing() {
     let cluster = Cluster::of(1, &[]);
@@ -48,9 +61,7 @@ fn a_position_stays_valid_across_restarts_without_acknowledgments() {
     let mut at = Position::of(&bob.expect_messages(&["1"])[0]);
     bob.close();
     for _ in 0..2 {
-        cluster.drain(&[0], scaled(TIMEOUT));
-        cluster.start_in_order(&[0]);
-        cluster.wait_settled(scaled(TIMEOUT));
+        restart(&mut cluster);
         let (mut bob, welcome) = resume(&cluster.nodes[0], &at);
         assert_eq!(welcome["recovered"], true);
         bob.assert_quiet_and_alive();
@@ -61,9 +72,32 @@ fn a_position_stays_valid_across_restarts_without_acknowledgments() {
     let node = &cluster.nodes[0];
     let (mut bob, _) = resume(node, &at);
     bob.send_json(&at.ack());
-    wait_until(scaled(TIMEOUT), "the message is acknowledged", || {
-        node.call_admin("GET", "/v1/users/bob", "")["inbox"]["waiting"] == 0
-    });
+    wait_for_unread(node, 0);
+}
+
+#[test]
+fn a_new_owner_honors_a_welcome_that_followed_an_unacknowledged_edit() {
+    let mut cluster = Cluster::reserve(1).with_disks("always").started();
+    let node = &cluster.nodes[0];
+    post(node, "1");
+    let (mut bob, _) = Client::welcomed(&node.url("bob"));
+    let received = Position::of(&bob.expect_messages(&["1"])[0]);
+    bob.send_json(&received.ack());
+    wait_for_unread(node, 0);
+    let edit = json!({"type": "edit", "from": "shop", "to": {"user": "bob"}, "id": "e",
+                      "target": "1", "body": 2});
+    node.call_admin("POST", "/v1/send", &edit.to_string());
+    let at = Position::of(&bob.expect("changed"));
+    bob.close();
+    // This takes the partition past the edit.
+    node.call_admin("DELETE", "/v1/users/bob/sent", "");
+    let (bob, welcome) = resume(node, &at);
+    bob.close();
+
+    restart(&mut cluster);
+    let (mut bob, welcome) = resume(&cluster.nodes[0], &Position::of(&welcome));
+    assert_eq!(welcome["recovered"], true);
+    bob.assert_quiet_and_alive();
 }
 
 #[test]
@@ -77,12 +111,8 @@ fn a_new_owner_honors_the_position_of_a_removed_message() {
     let at = Position::of(&bob.expect_messages(&["1", "spam"])[1]);
     bob.close();
     node.call_admin("DELETE", "/v1/users/eve/sent", "");
-    wait_until(scaled(TIMEOUT), "the spam is removed", || {
-        node.call_admin("GET", "/v1/users/bob", "")["inbox"]["waiting"] == 1
-    });
-    cluster.drain(&[0], scaled(TIMEOUT));
-    cluster.start_in_order(&[0]);
-    cluster.wait_settled(scaled(TIMEOUT));
+    wait_for_unread(node, 1);
+    restart(&mut cluster);
     let node = &cluster.nodes[0];
     post(node, "2");
 
