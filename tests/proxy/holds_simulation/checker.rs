@@ -22,9 +22,9 @@ pub struct Checker {
     pub may_lose: BTreeSet<Host>,
     /// Each room's latest state, and whether that may have been lost since.
     states: BTreeMap<Room, (u64, bool)>,
-    /// The rooms that have started afresh between a node's goodbye and its exit. That exit must
-    /// account for their states.
-    unexplained: BTreeSet<Room>,
+    /// The rooms that have started afresh while nodes were between their goodbye and their exit,
+    /// with those nodes' machines. One of them must lose the room's state.
+    unexplained: BTreeMap<Room, BTreeSet<Host>>,
 }
 
 /// A request has found all of its room's state.
@@ -33,9 +33,13 @@ pub fn on_state(world: &mut World, room: Room, state: u64) {
     let (latest, may_be_lost) = before.unwrap_or_default();
     if world.settings.mode == Mode::Cooperating && state != latest + 1 {
         if !may_be_lost {
-            let has_leavers = leavers(world).next().is_some();
-            assert!(has_leavers, "room {room} went from {latest} to {state}");
-            world.checker.unexplained.insert(room);
+            let hosts: BTreeSet<_> = leavers(world).map(|it| world.nodes[it].host).collect();
+            let may_be_explained =
+                !hosts.is_empty() && world.checker.unexplained.insert(room, hosts).is_none();
+            assert!(
+                may_be_explained,
+                "room {room} went from {latest} to {state}"
+            );
         }
         *world.counts.entry("lost state").or_default() += 1;
     }
@@ -48,7 +52,10 @@ pub fn on_loss(world: &mut World, host: Host, room: Room) {
             world.checker.may_lose.contains(&host),
             "n{host} has lost room {room}"
         );
-        if !world.checker.unexplained.remove(&room) {
+        let unexplained = &mut world.checker.unexplained;
+        if unexplained.get(&room).is_some_and(|it| it.contains(&host)) {
+            unexplained.remove(&room);
+        } else {
             world.checker.states.entry(room).or_default().1 = true;
         }
     }
@@ -56,10 +63,15 @@ pub fn on_loss(world: &mut World, host: Host, room: Room) {
 
 /// A node has exited, and all of its states have been accounted for.
 pub fn on_exit(world: &World, pid: Pid) {
-    let rooms = &world.checker.unexplained;
     if leavers(world).all(|it| it == pid) {
-        assert!(rooms.is_empty(), "no exit has lost rooms {rooms:?}");
+        check_losses(world);
     }
+}
+
+/// Checks that every room that has started afresh has lost its state in a permitted way.
+pub fn check_losses(world: &World) {
+    let rooms = &world.checker.unexplained;
+    assert!(rooms.is_empty(), "no exit has lost rooms {rooms:?}");
 }
 
 /// Returns the nodes that have said goodbye, and are still running.

@@ -53,7 +53,11 @@ fn run_seeds(
     for seed in only_seed().map_or(seeds, |it| it..=it) {
         let mut world = World::new(seed, &configure);
         world.is_tracing = only_seed().is_some();
-        if catch_unwind(AssertUnwindSafe(|| scenario(&mut world))).is_err() {
+        let run = || {
+            scenario(&mut world);
+            checker::check_losses(&world);
+        };
+        if catch_unwind(AssertUnwindSafe(run)).is_err() {
             println!(
                 "seed {seed} failed at {:?} with {:?}; reproduce with: \
                  RINGPOST_SIM_SEED={seed} cargo test --test holds_simulation {test}",
