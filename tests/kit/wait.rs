@@ -2,6 +2,7 @@
 
 use std::cell::RefCell;
 use std::fmt::Display;
+use std::net::{SocketAddr, TcpStream};
 use std::sync::{Arc, Condvar, Mutex, PoisonError, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -96,6 +97,15 @@ pub fn wait_until(deadline: Duration, what: &str, condition: impl FnMut() -> boo
         panic!("timed out after {deadline:?}, expected: {what}");
     };
     elapsed
+}
+
+/// Waits until a listener that has been dropped is closed. A child that another test is spawning
+/// holds it until its `exec`, so the port still accepts connections, and cannot be bound.
+#[track_caller]
+pub fn wait_closed(address: SocketAddr) {
+    wait_until(scaled(TIMEOUT), "the port is closed", || {
+        TcpStream::connect(address).is_err()
+    });
 }
 
 /// Retries `attempt` at a fixed interval until it succeeds. Use this instead of [`wait_until`] if

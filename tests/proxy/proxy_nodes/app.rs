@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::thread::{self, JoinHandle};
 
 use ringpost_testkit::raw_ws::{CLOSE, ClientFrame};
+use ringpost_testkit::wait::wait_closed;
 use ringpost_testkit::{TIMEOUT, scaled, wait_until};
 
 use crate::rooms::Rooms;
@@ -85,11 +86,7 @@ impl App {
         // Wakes the acceptor.
         let _ = TcpStream::connect(self.address);
         let _ = acceptor.join();
-        // A child that another test is spawning holds the listener until its `exec`. A connection
-        // would be accepted until then, and reset.
-        wait_until(scaled(TIMEOUT), "the port is closed", || {
-            TcpStream::connect(self.address).is_err()
-        });
+        wait_closed(self.address);
     }
 
     /// Closes the port and all connections, like a crash.

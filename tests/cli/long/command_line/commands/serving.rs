@@ -155,6 +155,7 @@ fn notifies_systemd_when_waiting_ready_and_draining() {
         "STATUS=no other node has responded yet\n"
     );
     drop(seed);
+    ringpost_testkit::wait::wait_closed(address);
     let _seed = Serving::run(&mut ringpost(&format!(
         "serve --id n2 --data-dir none --insecure-users --listen 127.0.0.1:0 \
          --peer-listen {address} --admin-listen 127.0.0.1:0"

@@ -11,7 +11,7 @@ use aws_lc_rs::hmac;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use ringpost_testkit::schema::assert_matches_webhook_schema;
-use ringpost_testkit::wait_until;
+use ringpost_testkit::wait::{wait_closed, wait_until};
 use serde_json::Value;
 
 use super::{DELIVERY_TIMEOUT, SECRET};
@@ -182,6 +182,7 @@ impl Drop for Receiver {
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }
+        wait_closed(self.address);
         for connection in lock(&self.shared.connections).iter() {
             let _ = connection.shutdown(Shutdown::Both);
         }
