@@ -367,8 +367,8 @@ impl Forwarder {
                 "another key with the same hash is in use",
             ));
         }
-        // Unless the app says otherwise, it may have loaded the key.
-        route.lease.record(Outcome::Served);
+        // This stands if the client leaves, which drops this future.
+        route.lease.record(Outcome::Abandoned);
         let (lease, counts) = (&route.lease, &self.cluster.metrics.counts);
         let (method, headers) = (request.method(), request.headers());
         let is_handshake = headers.contains_key(UPGRADE);
@@ -410,9 +410,11 @@ impl Forwarder {
         if lease.peer().is_none() {
             self.health.record_answer();
         }
-        if response.status().is_client_error() {
-            route.lease.record(Outcome::Rejected);
-        }
+        route.lease.record(if response.status().is_client_error() {
+            Outcome::Rejected
+        } else {
+            Outcome::Served
+        });
         let lease = &route.lease;
         let is_early = is_sent.is_some_and(|it| !it.load(Relaxed));
         let afterward = match lease.peer() {
@@ -545,6 +547,8 @@ impl Forwarder {
             route.upstream.acknowledge();
         }
         let (mut end, ended) = oneshot::channel::<()>();
+        let is_whole = Arc::new(AtomicBool::new(is_complete));
+        let body = Tracked(body, Arc::clone(&is_whole));
         let (this, summary) = (Arc::clone(self), summary.clone());
         let node = self.destination(&route.lease).clone();
         let log = move |reason: &str| this.log_truncated(&summary, &node, reason);
@@ -553,7 +557,7 @@ impl Forwarder {
         self.tasks.spawn(async move {
             let Route {
                 mut upstream,
-                lease,
+                mut lease,
                 ..
             } = route;
             tokio::select! {
@@ -568,6 +572,9 @@ impl Forwarder {
                 {
                     this.keep(upstream, afterward);
                 },
+            }
+            if !is_whole.load(Relaxed) {
+                lease.record(Outcome::Abandoned);
             }
         });
         if body.is_end_stream() && first.is_none() {

@@ -4,7 +4,7 @@ use std::fs;
 use std::process::Command;
 
 use ringpost_testkit::node::binary;
-use ringpost_testkit::{Rng, TIMEOUT, scaled};
+use ringpost_testkit::{Rng, TIMEOUT, scaled, wait_until};
 
 use crate::files::write;
 use crate::pod_app::HANDOFF;
@@ -47,6 +47,33 @@ fn a_deploy_carries_every_room_in_memory() {
         assert!(pods.saved(&key).is_empty(), "an app has exited with {key}");
     }
     assert_eq!(updates(&pods, 1, idle), before);
+    pods.assert_no_overlap();
+}
+
+#[test]
+fn a_room_moves_with_the_update_of_a_request_whose_client_has_left() {
+    let mut pods = Pods::reserve(2, &[PATH]).started();
+    let keys: Vec<_> = pods.keys_of(0).take(4).collect();
+    let requests = [
+        (0, "/slow"),
+        (1, "/slow"),
+        (0, "/slow/stream"),
+        (1, "/slow/stream"),
+    ];
+    for (count, (key, (entry, path))) in keys.iter().zip(requests).enumerate() {
+        let mut client = pods.connect(entry);
+        client.request(&format!("GET {path}?room={key}"), "");
+        if path == "/slow/stream" {
+            assert_eq!(client.head().unwrap().status(), 200);
+        }
+        wait_until(scaled(TIMEOUT), "the handler has started", || {
+            pods.events(0, "slow").len() > count
+        });
+    }
+    pods.cluster.drain(&[0], scaled(2 * TIMEOUT));
+    for key in &keys {
+        assert_eq!(updates(&pods, 1, key), "slow", "{key}");
+    }
     pods.assert_no_overlap();
 }
 

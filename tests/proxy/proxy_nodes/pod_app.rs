@@ -9,6 +9,7 @@
 //! | `/updates` | The room's updates, one per line |
 //! | `/handoff` | See [`HANDOFF`] |
 //! | `/env/NAME` | An environment variable |
+//! | `/slow`, `/slow/stream` | Adds `slow` to the room after 1 s, the latter after starting a response |
 //! | `/hang` | The app's name, and then no more responses to anything |
 //! | Anything else | The app's name |
 
@@ -28,7 +29,7 @@ use ringpost_testkit::{TIMEOUT, background_runtime, env_or, wait_until};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::rooms::Updates;
-use crate::wire::{Message, SWITCH, Wire, close_code};
+use crate::wire::{CHUNKED, Message, SWITCH, Wire, close_code};
 
 /// The arguments that make this program the app.
 pub const ARGUMENTS: [&str; 4] = ["--exact", "pod_app::main", "--ignored", "--nocapture"];
@@ -194,6 +195,15 @@ impl Instance {
                 return self.echo(wire, &key);
             }
             let path = request.target().split('?').next().unwrap_or_default();
+            if path.starts_with("/slow") {
+                if path == "/slow/stream" {
+                    wire.send(format!("HTTP/1.1 200 OK\r\n{CHUNKED}\r\n1\r\nx\r\n"));
+                }
+                self.log("slow");
+                thread::sleep(Duration::from_secs(1));
+                self.with_room(&key, |updates| updates.insert("slow".to_owned()));
+                return Ok(());
+            }
             self.is_hung.fetch_or(path == "/hang", Relaxed);
             let body = match path.strip_prefix("/env/") {
                 Some(name) => env_or(name, String::new()),

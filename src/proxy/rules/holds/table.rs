@@ -38,6 +38,8 @@ pub enum Outcome {
     /// It responded with 4xx, so it has no reason to keep the key in memory.
     Rejected,
     Served,
+    /// The request has ended before its response, so the app may still be working on it.
+    Abandoned,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -63,6 +65,8 @@ struct Hold {
     outcome: Outcome,
     /// When the last request that reached the app ended. This is half the size of a `Duration`.
     used_at_ns: u64,
+    /// When the last request was abandoned, rounded up to seconds so that it fits in padding, or 0.
+    abandoned_at_s: u32,
     /// The value of `Ringpost-Key`, if the app may be asked about it.
     name: Box<[u8]>,
 }
@@ -86,9 +90,9 @@ impl Queues {
     fn of(&mut self, hold: &Hold) -> &mut BTreeSet<(u64, Key)> {
         match hold.outcome {
             _ if hold.is_released => &mut self.released,
-            Outcome::Served if hold.is_parked => &mut self.parked,
-            Outcome::Served => &mut self.served,
             Outcome::Rejected | Outcome::Unseen => &mut self.rejected,
+            _ if hold.is_parked => &mut self.parked,
+            _ => &mut self.served,
         }
     }
 
@@ -221,6 +225,9 @@ impl Table {
                 hold.outcome = hold.outcome.max(outcome);
                 hold.used_at_ns = nanos(now);
             }
+            if outcome == Outcome::Abandoned {
+                hold.abandoned_at_s = u32::try_from(now.as_secs() + 1).expect("under 136 years");
+            }
             hold.requests -= 1;
             hold.exchanges -= u32::from(kind == Kind::Exchange);
             hold.requests == 0
@@ -240,6 +247,12 @@ impl Table {
 
     pub fn is_busy(&self, key: Key) -> bool {
         self.holds.get(&key).is_some_and(|it| it.requests > 0)
+    }
+
+    /// Returns when a request for the key was last abandoned, or up to a second later.
+    pub fn abandoned_at(&self, key: Key) -> Option<Duration> {
+        let seconds = self.holds.get(&key)?.abandoned_at_s;
+        (seconds > 0).then(|| Duration::from_secs(seconds.into()))
     }
 
     pub fn name(&self, key: Key) -> &[u8] {

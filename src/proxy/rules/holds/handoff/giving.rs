@@ -11,6 +11,7 @@ use super::queue::Reason;
 use super::{MOVES_MAX, RETRY_DELAY};
 use crate::rules::holds::Holds;
 use crate::rules::holds::table::State;
+use crate::rules::lifecycle::GRACE;
 use crate::rules::member::ProcessId;
 use crate::rules::target::Key;
 
@@ -83,7 +84,9 @@ impl Holds {
         let it = self.handoffs.moves.values().min_by_key(|it| it.closed_at)?;
         let awaited = match it.stage {
             Stage::Proposing(_) | Stage::Confirming(_) => "its owner",
-            Stage::Deleting { .. } if self.table.is_busy(it.key) => "its requests to end",
+            Stage::Deleting { .. } if it.due_at.is_some() && it.unsent_at.is_none() => {
+                "its requests to end"
+            }
             Stage::Deleting { .. } => "this app's answer to DELETE",
             Stage::Offering(..) => "the answer of its owner's app to PUT",
             Stage::Restoring { .. } => "this app to take its state back",
@@ -207,6 +210,13 @@ impl Holds {
         };
         let step = match &it.stage {
             Stage::Deleting { .. } if self.table.is_busy(key) => return,
+            // A handler outlives its client, and gets as long to finish as if that had stayed.
+            Stage::Deleting { .. }
+                if let Some(at) = self.table.abandoned_at(key)
+                    && now < at.min(it.closed_at) + GRACE =>
+            {
+                return;
+            }
             // Without a name, none of its requests has reached the app.
             Stage::Deleting { .. } if self.table.name(key).is_empty() => {
                 return self.update(now, slot, |this, it, _| this.stay(now, it, Retry::Never));

@@ -295,3 +295,29 @@ fn a_key_that_was_slow_to_close_has_as_long_to_reach_its_app() {
     pair.delete = state(10);
     assert_eq!(pair.run(1), ["DELETE 0", "PUT 1"]);
 }
+
+#[test]
+fn an_abandoned_request_has_as_long_to_finish_as_any_other() {
+    // The client leaves before the stop, during it, or when the node cuts its request.
+    for (before, during, wait) in [(9, 0, 0), (3, 0, 2), (0, 2, 2), (0, 5, 0)] {
+        let (mut pair, key) = (Pair::new(), keys_of(0).next().unwrap());
+        pair.delete = state(10);
+        pair.open(key);
+        if during > 0 {
+            pair.stop();
+            assert!(pair.run(during).is_empty());
+        }
+        pair.nodes[0].finish(pair.now, key, Kind::Stream, Outcome::Abandoned);
+        if before > 0 {
+            assert!(pair.run(before).is_empty());
+            pair.stop();
+        }
+        assert!(pair.run(wait).is_empty(), "{before} {during}");
+        let allowance = if wait > 0 { 2 } else { 1 };
+        assert_eq!(
+            pair.run(allowance),
+            ["DELETE 0", "PUT 1"],
+            "{before} {during}"
+        );
+    }
+}
