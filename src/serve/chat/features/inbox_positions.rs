@@ -70,7 +70,9 @@ pub fn subscribe(
             resumed = history::resume(view.replica, key, Resume::Unknown, view.committed, false);
         } else if has_event_in(inbox, inbox.read, at.offset) {
             // The client keeps the position in its welcome, which the next owner must honor too.
-            resumed.cursor = resumed.cursor.min(at.offset);
+            // If possible, it is past the gap, which would otherwise be reported again.
+            let past_gap = Some(inbox.low_watermark).filter(|it| *it <= resumed.cursor);
+            resumed.cursor = resumed.cursor.min(at.offset.max(past_gap.unwrap_or(0)));
         }
     }
     note_sent(Some(inbox), resumed.cursor);

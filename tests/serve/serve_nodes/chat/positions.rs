@@ -11,6 +11,17 @@ fn post(node: &Node, id: &str) {
     assert_eq!(receipt["status"], "accepted", "{receipt}");
 }
 
+fn post_spam(node: &Node) {
+    let spam = json!({"from": "eve", "to": {"user": "bob"}, "id": "spam", "body": 1});
+    node.call_admin("POST", "/v1/send", &spam.to_string());
+}
+
+/// Leaves one unread message.
+fn remove_spam(node: &Node) {
+    node.call_admin("DELETE", "/v1/users/eve/sent", "");
+    wait_for_unread(node, 1);
+}
+
 /// Returns the position of bob's last message, without delivering anything to him.
 fn last_position(node: &Node) -> Position {
     let page = node.call_admin("GET", "/v1/users/bob/messages?limit=1", "");
@@ -105,13 +116,11 @@ fn a_new_owner_honors_the_position_of_a_removed_message() {
     let mut cluster = Cluster::reserve(1).with_disks("always").started();
     let node = &cluster.nodes[0];
     post(node, "1");
-    let spam = json!({"from": "eve", "to": {"user": "bob"}, "id": "spam", "body": 1});
-    node.call_admin("POST", "/v1/send", &spam.to_string());
+    post_spam(node);
     let (mut bob, _) = Client::welcomed(&node.url("bob"));
     let at = Position::of(&bob.expect_messages(&["1", "spam"])[1]);
     bob.close();
-    node.call_admin("DELETE", "/v1/users/eve/sent", "");
-    wait_for_unread(node, 1);
+    remove_spam(node);
     restart(&mut cluster);
     let node = &cluster.nodes[0];
     post(node, "2");
@@ -119,4 +128,24 @@ fn a_new_owner_honors_the_position_of_a_removed_message() {
     let (mut bob, welcome) = resume(node, &at);
     assert_eq!(welcome["recovered"], true);
     bob.expect_messages(&["2"]);
+}
+
+#[test]
+fn a_gap_is_reported_only_once() {
+    let mut cluster = Cluster::reserve(1).with_disks("always").started();
+    let node = &cluster.nodes[0];
+    post(node, "1");
+    let (mut bob, _) = Client::welcomed(&node.url("bob"));
+    let at = Position::of(&bob.expect_messages(&["1"])[0]);
+    bob.close();
+    post_spam(node);
+    remove_spam(node);
+    let (bob, welcome) = resume(node, &at);
+    assert_eq!(welcome["recovered"], false);
+    bob.close();
+
+    restart(&mut cluster);
+    let (mut bob, welcome) = resume(&cluster.nodes[0], &Position::of(&welcome));
+    assert_eq!(welcome["recovered"], true);
+    bob.assert_quiet_and_alive();
 }
