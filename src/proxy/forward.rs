@@ -367,12 +367,16 @@ impl Forwarder {
                 "another key with the same hash is in use",
             ));
         }
-        // This stands if the client leaves, which drops this future.
-        route.lease.record(Outcome::Abandoned);
-        let (lease, counts) = (&route.lease, &self.cluster.metrics.counts);
         let (method, headers) = (request.method(), request.headers());
         let is_handshake = headers.contains_key(UPGRADE);
         let event_source = EventSource::of(method, headers);
+        // This stands if the client leaves, which drops this future. An event stream may end at any
+        // time, so nothing waits for its handler.
+        route.lease.record(match event_source {
+            Some(_) => Outcome::Served,
+            None => Outcome::Abandoned,
+        });
+        let (lease, counts) = (&route.lease, &self.cluster.metrics.counts);
         let reuse = Reuse::after_request(route.usage, method, headers);
         let reuse = reuse.filter(|_| !route.upstream.is_single_use);
         let is_sent = (!request.body().is_end_stream()).then(Arc::<AtomicBool>::default);
@@ -405,17 +409,17 @@ impl Forwarder {
                     None => Err(error),
                 };
             }
-            response = self.transmit(&mut route.upstream, lease, request, may_stream) => response?,
+            response = self.transmit(&mut route.upstream, lease, request, may_stream) => response,
         };
+        route.lease.record(match &response {
+            Ok(response) if response.status().is_client_error() => Outcome::Rejected,
+            Err(Error::BadBody) => Outcome::Abandoned,
+            _ => Outcome::Served,
+        });
+        let (lease, response) = (&route.lease, response?);
         if lease.peer().is_none() {
             self.health.record_answer();
         }
-        route.lease.record(if response.status().is_client_error() {
-            Outcome::Rejected
-        } else {
-            Outcome::Served
-        });
-        let lease = &route.lease;
         let is_early = is_sent.is_some_and(|it| !it.load(Relaxed));
         let afterward = match lease.peer() {
             Some(_) if is_early || route.usage == Usage::Stream => Afterward::Close,
@@ -574,7 +578,7 @@ impl Forwarder {
                 },
             }
             if !is_whole.load(Relaxed) {
-                lease.record(Outcome::Abandoned);
+                lease.abandon_response();
             }
         });
         if body.is_end_stream() && first.is_none() {

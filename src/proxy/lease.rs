@@ -68,6 +68,13 @@ impl Lease {
         }
     }
 
+    /// Records that a response has not been read to its end. A rejection remains one.
+    pub fn abandon_response(&mut self) {
+        if matches!(&self.destination, Destination::Held(it) if it.outcome == Outcome::Served) {
+            self.record(Outcome::Abandoned);
+        }
+    }
+
     /// Completes once the connection must be closed, which may be the case already. Returns the
     /// deadline for closing it gracefully.
     pub async fn revoked(&self) -> Instant {

@@ -210,7 +210,7 @@ impl Holds {
         };
         let step = match &it.stage {
             Stage::Deleting { .. } if self.table.is_busy(key) => return,
-            // A handler outlives its client, and gets as long to finish as if that had stayed.
+            // A handler outlives its client, so it gets the grace period too.
             Stage::Deleting { .. }
                 if let Some(at) = self.table.abandoned_at(key)
                     && now < at.min(it.closed_at) + GRACE =>

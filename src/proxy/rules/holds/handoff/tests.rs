@@ -297,7 +297,7 @@ fn a_key_that_was_slow_to_close_has_as_long_to_reach_its_app() {
 }
 
 #[test]
-fn an_abandoned_request_has_as_long_to_finish_as_any_other() {
+fn a_handoff_gives_an_abandoned_request_time_to_finish() {
     // The client leaves before the stop, during it, or when the node cuts its request.
     for (before, during, wait) in [(9, 0, 0), (3, 0, 2), (0, 2, 2), (0, 5, 0)] {
         let (mut pair, key) = (Pair::new(), keys_of(0).next().unwrap());
