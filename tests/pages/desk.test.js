@@ -307,6 +307,8 @@ describe("the support desk in everyday use", { skip: withoutDesk }, () => {
   });
 
   it("shows, pushes and answers bodies that are not text", async () => {
+    // The inbox's push and the room's first one can arrive in either order.
+    const pushed = (text) => until(`the push of ${text}`, () => desk.pushesTo("bob").some((it) => it.endsWith(`'admin: ${text}'`)));
     const room = await openTicket("Test messages");
     const toInbox = await desk.admin("/v1/send", { from: "admin", to: { user: "bob" }, id: "inbox", body: { text: "To the inbox" } });
     assert.equal(toInbox.status, "accepted");
@@ -315,8 +317,9 @@ describe("the support desk in everyday use", { skip: withoutDesk }, () => {
     for (const [body, text] of [[{ text: "This is a test." }, "This is a test."], [{ order: 7 }, '{"order":7}'], [42, "42"]]) {
       await desk.admin("/v1/send", { from: "admin", to: { room }, id: crypto.randomUUID(), body });
       for (const place of [".text", ".last"]) await page.sees(place, text);
-      await until("the push", () => desk.pushesTo("bob").at(-1)?.endsWith(`'admin: ${text}'`));
+      await pushed(text);
     }
+    await pushed("To the inbox");
     await desk.admin("/v1/send", { from: "admin", to: { room }, id: "question", body: { text: "@assistant a refund?" } });
     await page.sees("[data-from=assistant] .text", "You can return");
   });
