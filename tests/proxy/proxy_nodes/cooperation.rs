@@ -9,7 +9,9 @@ use ringpost_testkit::{Rng, TIMEOUT, scaled, wait_until};
 use crate::files::write;
 use crate::pod_app::HANDOFF;
 use crate::pods::{Case, Pods, expect_going_away, update};
+use crate::proxies::SECOND;
 use crate::traffic::{Traffic, keys};
+use crate::wire::EVENTS;
 
 const PATH: &str = "--handoff-path=/handoff";
 
@@ -75,6 +77,26 @@ fn a_room_moves_with_the_update_of_a_request_whose_client_has_left() {
         assert_eq!(updates(&pods, 1, key), "slow", "{key}");
     }
     pods.assert_no_overlap();
+}
+
+#[test]
+fn a_handoff_waits_neither_for_an_event_stream_nor_for_a_request_that_the_app_has_closed() {
+    let pods = Pods::reserve(2, &[PATH]).started();
+    let keys: Vec<_> = pods.keys_of(0).take(2).collect();
+    let [mut staying, mut leaving] = [0, 0].map(|entry| pods.connect(entry));
+    staying.request(&format!("GET /slow?room={}", keys[0]), "");
+    leaving.request(&format!("GET /slow?room={}", keys[1]), EVENTS);
+    wait_until(scaled(TIMEOUT), "both handlers have started", || {
+        pods.events(0, "slow").len() == 2
+    });
+    drop(leaving);
+    assert_eq!(staying.response().status(), 502);
+    pods.terminate(0);
+    // An abandoned request would delay this by 5 s.
+    wait_until(scaled(4 * SECOND), "both rooms are released", || {
+        pods.events(0, "DELETE").len() >= 2
+    });
+    assert_eq!(updates(&pods, 1, &keys[0]), "slow");
 }
 
 #[test]

@@ -187,6 +187,22 @@ fn an_event_stream_ends_at_once_and_never_with_an_error_status() {
 }
 
 #[test]
+#[ignore = "takes over 15 s; `.ci/run` runs it"]
+fn a_rejected_key_expires_even_if_its_client_has_not_read_the_response() {
+    let proxies = Proxies::reserve(1, &[DELAY_FLAG]).started();
+    let (mut client, mut app) = proxies.manual((0, "unknown", 0), "GET", "");
+    app.send(format!("HTTP/1.1 404 Not Found\r\n{CHUNKED}\r\n1\r\nx\r\n"));
+    assert_eq!(client.head().unwrap().status(), 404);
+    let node = &proxies.cluster.nodes[0];
+    assert_eq!(holds(node), 1);
+    drop(client);
+    app.expect_end();
+    wait_until(60 * SECOND + scaled(TIMEOUT), "the hold expires", || {
+        holds(node) == 0
+    });
+}
+
+#[test]
 fn a_substitute_event_stream_is_readable_from_any_origin_and_reveals_nothing() {
     let mut proxies = Proxies::reserve(2, &[DELAY_FLAG]).started();
     let key = proxies.key_of(1);
